@@ -1,22 +1,20 @@
-//! Transactions over several regions: the coordinator's part. `docs/decisions/0004-two-phase-commit.md` describes the protocol step by
-//! step, with its crash points. The regions' part is in their pipeline.
+//! The coordinator of transactions over several regions. `docs/decisions/0004-two-phase-commit.md` explains the protocol, and numbers its
+//! steps as they are numbered here.
 //!
-//! ```text
-//!   1. read    guess from the nearest replicas; unless it  what changes nothing ends here (rule M1)
-//!              writes, evaluate at a bound, without locks
-//!   2. attach  leases of puts, to the regions of the keys  before the locks, which hold them there
-//!   3. lock    the primary first, the others at once;     in key order if other locks are in the way
-//!              each lock returns the data under it
-//!   4. decide  evaluate again, on what is locked;         the primary takes the number: the commit point (rule M4)
-//!              hand everything to the primary
-//!   5. read    what its ranges see                        at the revision before its own (rule M9)
-//! ```
+//! | Step | What happens | Where |
+//! |---|---|---|
+//! | 1. Plan | The keys are divided by region | `plan` |
+//! | 2. Read | A transaction that seems to change nothing is evaluated without locks, and may end here (rule M1) | `two_phase` |
+//! | 3. Lock | Leases are attached, and the keys are locked. Each lock returns the data under it | `lease_attach`, `locks` |
+//! | 4. Evaluate | The transaction is evaluated on that data, by the coordinator or by its last agent (rule M10) | `two_phase`, `last_agent` |
+//! | 5. Decide | The primary takes the revision, and logs the decision. This is the commit point (rule M4) | the primary's pipeline |
+//! | 6. Respond | The transaction's ranges are read at the revision before its own (rule M9) | `range_reads` |
+//! | 7. Deliver, 8. Clean up | The primary sends the other regions their shares, and deletes its record (rule M6) | the primary's store |
 //!
-//! A small transaction does not lock the primary, which evaluates it in step 4 (`last_agent`).
+//! [`braid_store_client::locks`] sends the lock requests and the decision. It is in that crate because stores use it to revoke leases.
 //!
-//! After step 4, the transaction belongs to the primary, and the coordinator may die at any step. If it survives an error, it tells the
-//! regions, so that others need not wait for the locks to time out. The transaction runs in a task of its own, so a client that disconnects
-//! leaves no locks behind.
+//! The coordinator may die at any step. If it survives an error, it releases its locks, so that other requests need not wait for a timeout.
+//! A transaction runs in a task of its own, so a client that disconnects leaves no locks behind.
 
 mod delete_range;
 mod last_agent;
@@ -52,7 +50,7 @@ use crate::store_response::unexpected;
 enum TxnAttemptError {
     /// The client receives this error.
     Final(Status),
-    /// Something has changed in the meantime: try again.
+    /// The attempt has changed nothing, and must be repeated. The text is the `reason` label of `braid_proxy_spread_retries_total`.
     Retry(&'static str),
 }
 
@@ -77,7 +75,7 @@ impl From<EtcdError> for TxnAttemptError {
 /// Runs `request` over all regions that it touches.
 ///
 /// # Errors
-/// The same as etcd's.
+/// The request fails with the error that etcd would return.
 pub async fn run(
     context: &Arc<ProxyContext>,
     request: EvalRequest,
@@ -99,7 +97,7 @@ pub async fn run(
     }
 }
 
-/// A call has paid for its request. If it ends before its task, this lets the task pay instead.
+/// Moves the memory charge for a request from the client's call to the transaction's task, if the call ends first.
 struct ChargeHandover<'a> {
     budget: &'a MemoryBudget,
     bytes: usize,
@@ -140,7 +138,7 @@ async fn in_a_task(
 /// [`run`] for a DeleteRange.
 ///
 /// # Errors
-/// The same as etcd's.
+/// The request fails with the error that etcd would return.
 pub async fn delete(
     context: &Arc<ProxyContext>,
     request: EvalRequest,
@@ -158,7 +156,7 @@ async fn attempts(
     timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     metrics::counter!("braid_proxy_spread_txns_total").increment(1);
-    let _entered = context.txn_concurrency.enter();
+    let _entered = context.txn_hints.concurrency.enter();
     let mut attempt = 0;
     loop {
         match single_region_or_two_phase(context, request, attempt > 0, timeouts).await {
@@ -179,7 +177,7 @@ async fn attempts(
     }
 }
 
-/// One attempt at a request.
+/// Makes one attempt at `request`: within one region if that is possible, and otherwise with two-phase commit.
 async fn single_region_or_two_phase(
     context: &Arc<ProxyContext>,
     request: &EvalRequest,

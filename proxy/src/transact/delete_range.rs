@@ -21,8 +21,8 @@ use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
+use crate::admit::memory_wait::refuse_if_too_large;
 use crate::context::ProxyContext;
-use crate::context::memory_wait::refuse_if_too_large;
 use crate::kv::range::{snapshot, snapshots_in_turn};
 
 /// Segments that are read in parallel.
@@ -33,7 +33,7 @@ const FANOUT: usize = 16;
 pub struct DeleteSegments(BTreeMap<Bytes, (KeyRange, i64)>);
 
 impl DeleteSegments {
-    /// Adds a segment and returns its stand-in, unless it is empty.
+    /// Adds a segment and returns its stand-in, unless the segment is empty.
     pub fn add(&mut self, span: &KeyRange, count: i64) -> Option<(Bytes, Record)> {
         (count > 0).then(|| {
             self.0.insert(span.start.clone(), (span.clone(), count));

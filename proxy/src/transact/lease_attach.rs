@@ -28,9 +28,9 @@ const FANOUT: usize = 64;
 /// The known leases among those that a transaction may put.
 #[derive(Clone, Debug, Default)]
 pub struct KnownLeases {
-    /// Attached to every region where they may be put.
+    /// The leases that are attached to every region where the transaction may put them.
     attached: HashSet<i64>,
-    /// Not found for at least one region.
+    /// The leases that did not exist when they were attached to at least one region.
     missing: Vec<i64>,
 }
 

@@ -32,9 +32,10 @@ pub async fn take(
     timeouts: Timeouts,
 ) -> Result<HeldTxnLocks, TxnAttemptError> {
     // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
-    let deferrable = context.txn_concurrency.is_high() && !context.lock_hints.conflicts.is_contended(&parts[0].ranges);
+    let deferrable =
+        context.txn_hints.concurrency.is_high() && !context.txn_hints.locks.conflicts.is_contended(&parts[0].ranges);
     let (parts, brief) = prepare(context, parts, puts, deferrable, timeouts).await?;
-    Ok(TxnLocks::take(&context.regions, &context.lock_hints, &parts, brief).await?)
+    Ok(TxnLocks::take(&context.regions, &context.txn_hints.locks, &parts, brief).await?)
 }
 
 /// Waits until the regions of `parts` respond. Returns the lock requests, and their timeouts.
@@ -90,7 +91,7 @@ impl From<AcquireLocksError> for TxnAttemptError {
     }
 }
 
-/// Whether nobody knows if a region has done what it was asked, because its leader was replaced or the connection broke.
+/// Whether `status` leaves it unknown if a region has executed the request, because its leader was replaced or the connection broke.
 fn is_unknown(status: &Status) -> bool {
     [error::TIMEOUT_LEADER_FAIL, error::TIMEOUT_CONNECTION_LOST]
         .into_iter()

@@ -14,7 +14,7 @@ use braid_store_core::eval::{EvalRequest, is_separable};
 
 use crate::user_range::user_range;
 
-/// Everything that a transaction may touch, in both branches, because only the state under the locks decides between them.
+/// The keys that a transaction may touch. Both branches count, because only the data under the locks decides between them.
 #[derive(Debug, Default, PartialEq)]
 pub struct TxnPlan {
     /// Ranges to lock, in key order and without overlaps, and whether each may be written.
@@ -27,7 +27,7 @@ pub struct TxnPlan {
     pub names_revisions: bool,
     /// The number of range deletes. Each may visit the results of all reads.
     pub range_deletes: usize,
-    /// Whether one of them has `prev_kv`.
+    /// Whether a range delete asks for the previous values (`prev_kv`).
     pub returns_deleted: bool,
 }
 
@@ -43,11 +43,11 @@ pub struct PlannedRead {
 pub enum ReadKind {
     /// The whole record.
     Records,
-    /// Everything except the value.
+    /// The record without its value.
     Keys,
     /// What this compare needs. Keys with the same result may be omitted.
     Compare(Compare),
-    /// Only their number, for a [segment](super::delete_range) of the ranges that the transaction may delete.
+    /// Only the number of keys, for a [segment](super::delete_range) of the ranges that the transaction may delete.
     Count,
 }
 
@@ -58,7 +58,7 @@ impl ReadKind {
 }
 
 impl PlannedRead {
-    /// The request for reading it without a lock.
+    /// The request that performs this read without a lock.
     pub fn request(&self) -> RangeRequest {
         let (key, range_end) = user_range(&self.span);
         let keys_only = match &self.kind {
@@ -69,7 +69,7 @@ impl PlannedRead {
         RangeRequest { key, range_end, keys_only, count_only: self.kind == ReadKind::Count, ..RangeRequest::default() }
     }
 
-    /// The request for reading it together with the lock.
+    /// The form of this read that travels with a lock request.
     fn read(&self) -> LockRead {
         let KeyRange { start, end } = self.span.clone();
         let compare = match &self.kind {
@@ -118,11 +118,7 @@ impl TxnPlan {
 
     /// Whether the transaction compares or deletes a range.
     pub fn locks_ranges(&self) -> bool {
-        self.range_deletes > 0 || self.compares_ranges()
-    }
-
-    pub fn compares_ranges(&self) -> bool {
-        self.reads.iter().any(|read| matches!(read.kind, ReadKind::Compare(_)))
+        self.range_deletes > 0 || self.reads.iter().any(|read| matches!(read.kind, ReadKind::Compare(_)))
     }
 
     /// Whether the transaction may write anything.
@@ -225,7 +221,7 @@ fn disjoint(accesses: Vec<(KeyRange, bool)>) -> Vec<(KeyRange, bool)> {
 /// What to lock in one region.
 #[derive(Clone, Debug)]
 pub struct ParticipantPlan {
-    /// The region.
+    /// The route to the part's region.
     pub route: Arc<Route>,
     /// The ranges to lock, in key order.
     pub ranges: Vec<LockRange>,

@@ -125,7 +125,7 @@ impl TouchedKeys {
 struct PendingRangeRead<'a> {
     request: &'a RangeRequest,
     response: &'a mut RangeResponse,
-    /// The number of changes that the transaction made before it.
+    /// The number of changes that the transaction made before this read.
     after: usize,
 }
 

@@ -24,12 +24,12 @@ use super::TxnAttemptError;
 use super::plan::TxnPlan;
 use super::range_reads;
 use super::two_phase::{committed_but_unread, wait_for_range_regions};
+use crate::admit::memory_wait::MemoryWait;
 use crate::context::ProxyContext;
-use crate::context::memory_wait::MemoryWait;
 use crate::kv::range::overtaken;
 use crate::store_response::unexpected;
 
-/// Runs `txn`, if it is of this kind.
+/// Runs `txn` without two-phase commit if one region can evaluate it. `None`: no region can.
 pub async fn run(
     context: &ProxyContext,
     txn: &TxnRequest,
@@ -84,7 +84,7 @@ pub async fn read_ranges(
 /// The operations of a transaction, in order.
 #[derive(Default)]
 struct ExecutionPath<'a> {
-    /// The keys that it has written, with the number of ranges before each write.
+    /// The keys that the transaction has written so far, each with the number of range reads before that write.
     written: Vec<(KeyRange, usize)>,
     /// Ranges without a result yet.
     open: Vec<(&'a RangeRequest, &'a mut RangeResponse)>,
@@ -184,7 +184,7 @@ enum OpAccess {
 }
 
 impl OpAccess {
-    /// Whether it reads keys in `written`. Writes are added to `written`.
+    /// Whether the operation reads keys in `written`. An operation that writes adds its keys to `written`.
     fn meets(&self, written: &mut KeySet) -> bool {
         match self {
             Self::Reads(span) => written.overlaps(span),

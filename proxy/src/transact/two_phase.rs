@@ -1,14 +1,8 @@
-//! One attempt at a transaction over several regions. [`run`] has the steps:
+//! One attempt at a transaction over several regions: steps 1 to 6 of the [parent module](super), in [`run`]. A *part* is what one region
+//! locks and reads.
 //!
-//! 1. Divide the keys by region. A *part* is what one region locks and reads.
-//! 2. Unless the transaction is expected to write, evaluate it at a bound, without locks. If it changes nothing, that is the response
-//!    (rule M1).
-//! 3. Wait for the regions of its ranges, and attach its leases. Both may take long, so they come before the first lock.
-//! 4. If it is small, commit it with a last agent (rule M10). Most transactions end here.
-//! 5. Otherwise lock all parts, and evaluate it on the data under the locks.
-//! 6. If it writes, divide the changes into shares, and send the primary the decision. This is the commit point (rule M4). If not, take a
-//!    bound and release the locks.
-//! 7. Read its ranges (rule M9), and insert the revisions into the response.
+//! Most transactions are small, and leave steps 3 to 5 to [`last_agent`]. The others lock all parts, and are evaluated here. If they write,
+//! their changes are divided into one share for each part, and sent to the primary. If they do not, they take a bound and release the locks.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -46,8 +40,8 @@ use super::range_compare;
 use super::range_reads::{self, OwnWrites};
 use super::read_set::TxnReadSet;
 use super::{TxnAttemptError, too_large};
+use crate::admit::memory_wait::MemoryWait;
 use crate::context::ProxyContext;
-use crate::context::memory_wait::MemoryWait;
 use crate::kv::range::{is_etcd_error, overtaken, snapshot};
 use crate::kv::serializable;
 use crate::store_response::unexpected;
@@ -55,13 +49,15 @@ use crate::user_range::user_range;
 
 /// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.
 const GUESS_TIMEOUT: Duration = Duration::from_millis(50);
-/// The winner of a contended compare-and-swap gets its response after the losers. Otherwise it would be first in the next round too.
+/// How long after the losers the winner of a contended compare-and-swap gets its response. Otherwise the winner would be first in the next
+/// round too.
 const WINNER_DELAY: Duration = Duration::from_millis(1);
 /// Maximum number of keys that a guess reads from one range.
 const UNLOCKED_KEYS_MAX: usize = 1_000;
 /// Reads without locks that run in parallel. A transaction with more makes no guess.
 const UNLOCKED_READS_MAX: usize = 512;
-/// Ends an evaluation that would outlast its request. Only overlapping deletes get there, because each visits the segments of the others.
+/// The most records that one evaluation may visit, so that it does not outlast its request. Only overlapping deletes reach the limit,
+/// because each visits the segments of the others.
 const RECORDS_READ_MAX: usize = 1 << 27;
 /// Maximum number of keys that are evaluated on the thread that serves requests.
 const EVALUATED_HERE_MAX: usize = 1_024;
@@ -72,18 +68,18 @@ const LOCK_RANGE_BYTES: usize = 8;
 
 /// The result of an evaluation without placeholders.
 enum Evaluation {
-    /// Nothing changes. The headers get the bound.
+    /// The transaction changes nothing. The headers of its response get the bound.
     Read(region_response::Result),
-    /// These keys change. Some may stand for segments.
+    /// The transaction makes these changes. A change may stand for a whole segment of a deleted range.
     Write(Vec<Change>, DeleteSegments, region_response::Result),
-    /// It puts a key with an unknown lease, so it either writes or fails.
+    /// The transaction puts a key with an unknown lease, so it either writes or fails.
     Unattached,
 }
 
 /// A transaction that was evaluated under its locks, and still holds them.
 struct LockedTxn {
     locks: TxnLocks,
-    /// One for each part.
+    /// The lock of each part, in key order.
     granted: Vec<GrantedLock>,
     bound: ReadBound,
 }
@@ -98,38 +94,38 @@ pub async fn run(
 ) -> Result<region_response::Result, TxnAttemptError> {
     let begun = Instant::now();
 
-    // 1. Divide the keys by region.
+    // Step 1: divide the keys by region.
     let mut parts = divide_by_region(context, plan, timeouts).await?;
     plan::assign_compares(request, &mut parts);
 
-    // 2. Evaluate without locks.
+    // Step 2: evaluate without locks.
     let earlier_bound = match evaluate_without_locks(context, request, plan, &parts, is_retry, timeouts).await? {
         ControlFlow::Break(response) => return Ok(response),
         ControlFlow::Continue(bound) => bound,
     };
 
-    // 3. Do what must not happen under locks.
+    // Step 3 begins with what may take long, and so must not happen under locks.
     wait_for_range_regions(context, plan, timeouts).await?;
     let looked = begun.elapsed();
     let leases = attach_leases(context, request, &mut parts, timeouts).await?;
 
-    // 4. Commit with a last agent. The winner of a race of compare-and-swaps returns with all its locks instead.
-    let _intent = context.lock_hints.conflicts.begin(parts.iter().flat_map(|part| &part.ranges));
+    // Steps 3 to 6 with a last agent. The winner of a race of compare-and-swaps returns with all its locks instead.
+    let _intent = context.txn_hints.locks.conflicts.begin(parts.iter().flat_map(|part| &part.ranges));
     let race_locks = match last_agent::run(context, request, plan, &parts, &leases, timeouts).await? {
         ControlFlow::Break(response) => return Ok(response),
         ControlFlow::Continue(locks) => locks,
     };
     let has_won_race = race_locks.is_some();
 
-    // 5. Lock all parts, and evaluate.
+    // Steps 3 and 4: lock all parts, and evaluate.
     let (locked, read_set) =
         Box::pin(lock_and_read(context, request, plan, (&parts, race_locks), earlier_bound, timeouts)).await?;
     let evaluation = evaluate_all(context.budget(), request, plan, read_set, locked.bound, &leases).await;
     if matches!(request, EvalRequest::Txn(_)) && !surely_writes(request) {
-        context.write_streak.note(matches!(evaluation, Ok(Evaluation::Write(..))));
+        context.txn_hints.write_streak.note(matches!(evaluation, Ok(Evaluation::Write(..))));
     }
 
-    // 6 and 7. Decide or release, and complete the response.
+    // Steps 5 and 6: decide or release, and complete the response.
     match evaluation {
         Ok(Evaluation::Write(changes, segments, mut response)) => {
             let (regions, locked_after) = (parts.len(), begun.elapsed());
@@ -165,7 +161,7 @@ pub async fn run(
     }
 }
 
-/// Step 6: reads what `response` needs from under the locks, and sends the decision. Returns the revision, and the writes that the
+/// Step 5: reads what `response` needs from under the locks, and sends the decision. Returns the revision, and the writes that the
 /// transaction's ranges may see.
 async fn commit(
     context: &Arc<ProxyContext>,
@@ -205,7 +201,7 @@ async fn evaluate_without_locks(
         _ if !plan.writes() || matches!(request, EvalRequest::DeleteRange(_)) => false,
         sure if sure || is_retry => sure,
         _ => {
-            context.write_streak.holds()
+            context.txn_hints.write_streak.holds()
                 || is_compared_at_primary(context, parts)
                 || guess_writes(context, request, plan).await
         }
@@ -219,14 +215,14 @@ async fn evaluate_without_locks(
         evaluate_all(context.budget(), request, plan, read_set, bound, &KnownLeases::default()).await?
     {
         if matches!(request, EvalRequest::Txn(_)) && plan.writes() {
-            context.write_streak.note(false);
+            context.txn_hints.write_streak.note(false);
         }
         return complete_unchanged(context, request, response, bound, timeouts).await.map(ControlFlow::Break);
     }
     Ok(ControlFlow::Continue(Some(bound)))
 }
 
-/// Step 5: takes the locks unless they are `held`, and reads the data under them.
+/// Step 3: takes the locks unless they are `held`, and reads the data under them.
 async fn lock_and_read(
     context: &Arc<ProxyContext>,
     request: &EvalRequest,
@@ -263,7 +259,7 @@ async fn lock_and_read(
     }
 }
 
-/// Step 7 for a transaction that has committed at `revision`.
+/// Step 6 for a transaction that has committed at `revision`.
 async fn complete_committed(
     context: &Arc<ProxyContext>,
     request: &EvalRequest,
@@ -285,7 +281,7 @@ async fn complete_committed(
 /// Whether many transactions are waiting for the primary's keys. Then its region decides, when the lock's turn has come, whether the
 /// transaction changes anything; an earlier guess would be unreliable.
 fn is_compared_at_primary(context: &ProxyContext, parts: &[ParticipantPlan]) -> bool {
-    let conflicts = &context.lock_hints.conflicts;
+    let conflicts = &context.txn_hints.locks.conflicts;
     let primary = parts.first().filter(|primary| !primary.compares.is_empty());
     primary.is_some_and(|primary| conflicts.is_contended(&primary.ranges))
         || parts.iter().any(|part| conflicts.is_racing(&part.ranges, &part.compares))
@@ -343,8 +339,8 @@ async fn read_unlocked(
     Ok(read_set)
 }
 
-/// Everything under the locks in `granted`, in the order of the parts. Regions leave reads that would delay their other work to the
-/// coordinator, but never counts. They are done now that the data cannot change.
+/// Collects the data under the locks in `granted`, in the order of the parts. A region leaves a read to the coordinator if the read would
+/// delay its other work, unless it is a count. Those reads are done here, now that the data cannot change.
 async fn fetch_under_locks(
     context: &ProxyContext,
     parts: &[ParticipantPlan],
@@ -427,7 +423,7 @@ async fn compare_in_region(
     })
 }
 
-/// Step 3: returns when all regions respond whose keys are read after the transaction. Without them, the client could not get a response.
+/// Before the locks of step 3: returns when all regions respond whose keys are read after the transaction. Without them, the client could not get a response.
 pub async fn wait_for_range_regions(
     context: &ProxyContext,
     plan: &TxnPlan,
@@ -441,7 +437,7 @@ pub async fn wait_for_range_regions(
     Ok(())
 }
 
-/// Step 7 for a transaction that changes nothing, evaluated at `bound`.
+/// Step 6 for a transaction that changes nothing, evaluated at `bound`.
 async fn complete_unchanged(
     context: &ProxyContext,
     request: &EvalRequest,
@@ -497,7 +493,7 @@ async fn decide(
         DecideError::Answer(other) => unexpected(other).into(),
         DecideError::Unknown(status) => status.into(),
     })?;
-    context.lock_hints.decided(txn);
+    context.txn_hints.locks.decided(txn);
     Ok(revision)
 }
 

@@ -12,7 +12,7 @@
 //! | [`regions`], [`retry`] | one request to one region: attempts, and how to react to refusals |
 //! | [`route_table`], [`router`] | which region holds a key, and whether it is in trouble |
 //! | [`stores`] | calls and connections to stores |
-//! | [`locks`] | the locks of a transaction over several regions |
+//! | [`locks`] | the locks and the decision of a transaction over several regions |
 //! | [`lost_region`], [`region_health`] | regions that do not answer |
 //! | [`read_revision`], [`deadline`] | revisions to read at, time limits |
 //! | [`trace`] | where the time of a request goes |

@@ -1,35 +1,22 @@
-//! Takes the locks of a transaction over several regions, and releases them.
+//! The locks of a transaction over several regions: taking them (step 3 of `docs/decisions/0004-two-phase-commit.md`), sending the
+//! decision (step 5), and releasing them. A proxy uses this module for clients' transactions, and a store for the revocation of a lease.
 //!
-//! 1. Try all locks at once. This does not wait for other transactions, so it cannot be part of a deadlock. The lock with the lowest key,
-//!    the primary's, is the transaction's record. It names the term of the leader that must grant it: a request that meets another lock
-//!    first may ask that leader for the record, and the answer that there is none is final.
-//! 2. If another transaction's lock is in the way, wait for it, in key order. A transaction that waits holds only locks on lower keys, so
-//!    transactions cannot wait for each other in a circle. After each wait, try everything that is left at once. The response to the lock
-//!    names transactions that held it before and have been decided. They need nothing more, so it is safe to wait for their locks
-//!    everywhere at once.
-//! 3. While waiting, release the locks that were granted beyond the one in the way. If the primary was not granted at once, release
-//!    everything instead, and start again under another id, so that a late release finds nothing.
-//! 4. If many transactions want the same keys, step 1 only gets in the way of the one that has the primary. So it is skipped for a while.
-//! 5. If a region must learn of a lease first, or says that the transaction would change nothing, release everything and tell the caller,
-//!    which deals with that and starts again.
-//! 6. A region does not let a transaction with other locks wait for something that may last. Then release everything, wait for that
-//!    region's keys alone, and tell the caller to start again.
+//! A *part* is what a transaction locks in one region. [`LockAcquisition`] requests the locks of the parts, and [`TxnLocks`] owns them
+//! afterwards. While the primary is locked, it gets regular heartbeats. [`LockHints`] remembers which keys are contended.
 //!
-//! Meanwhile, the primary gets signs of life. The caller finds out what changes under the locks, and ends with [`TxnLocks::decide`].
-//!
-//! Small transactions try [`LastAgentCommit`] first, which leaves one region unlocked.
+//! The caller chooses the commit path, evaluates the transaction, and retries it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::election_timing::plus_round_trips;
-use braid_proto::etcd::etcdserverpb::Compare;
+use braid_proto::etcd::etcdserverpb::{Compare, TxnResponse, response_op::Response};
 use braid_proto::frozen_text;
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
-    DecideRequest, DecideResponse, HoldRequest, LockRange, LockRead, LockRequest, LockResponse, LockToken, LockedData,
-    OutcomeRequest, ReleaseRequest, TxnId, TxnShare, outcome_response, region_request, region_response,
+    DecideRequest, DecideResponse, HoldRequest, LastAgent, LockRange, LockRead, LockRequest, LockResponse, LockToken,
+    LockedData, OutcomeRequest, ReleaseRequest, TxnId, TxnShare, outcome_response, region_request, region_response,
 };
 use braid_world::world;
 use bytes::Bytes;
@@ -39,28 +26,27 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::deadline::Timeouts;
+use crate::lost_region;
 use crate::regions::{CallError, RegionCall, RegionClient};
 
 mod acquire;
 mod conflicts;
 mod hints;
-mod last_agent;
 #[cfg(test)]
 mod tests;
-use acquire::LockAcquisition;
-pub use conflicts::{ConflictTable, WriteIntent};
-pub use hints::LockHints;
-pub use last_agent::{LastAgentCommit, LastAgentOutcome};
+pub use acquire::{LockAcquisition, Primary, wait_until_free};
+pub use conflicts::{ConflictTable, LastAgentChoice, WriteIntent};
+pub use hints::{KnownLeader, LockHints};
 
-/// Pause between signs of life: a sixth of the time that a primary waits for one.
+/// The pause between a coordinator's heartbeats: a sixth of the time that the primary waits for one.
 const HOLD_INTERVAL: Duration = Duration::from_millis(500);
-/// How long releasing is tried. After that, the locks end by themselves.
+/// How long a release is retried. After that, the primary aborts the transaction for lack of heartbeats.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is locked in one region.
+/// A part of a transaction: the keys that it locks in one region, and what it reads under that lock.
 #[derive(Clone, Debug)]
 pub struct RegionLockSpec {
-    /// The region, as far as is known.
+    /// The region that has the keys, according to the cached route.
     pub region: RegionId,
     /// The ranges to lock, in key order; at least one.
     pub ranges: Vec<LockRange>,
@@ -68,12 +54,12 @@ pub struct RegionLockSpec {
     pub reads: Vec<LockRead>,
     /// Whether the transaction may put keys here.
     pub puts: bool,
-    /// Leases that it may attach to keys here.
+    /// Leases that the transaction may attach to keys here.
     pub attaches: Vec<i64>,
     /// Compares that must hold, or the transaction changes nothing anywhere; inside the ranges.
     pub compares: Vec<Compare>,
-    /// If this is the primary, it may respond before its lock is in the log. What is read under the locks then counts only after
-    /// [`TxnLocks::decide`] or [`TxnLocks::are_held`].
+    /// Whether this region, if it is the primary, may respond before its lock is in the log. The data under the locks is then valid only
+    /// once [`TxnLocks::decide`] or [`TxnLocks::are_held`] has succeeded.
     pub early: bool,
     /// Whether the lock, and the decision, may wait a moment for a commit group that they share with others.
     pub deferrable: bool,
@@ -82,7 +68,7 @@ pub struct RegionLockSpec {
 /// A lock that was granted, with the data under it.
 #[derive(Debug)]
 pub struct GrantedLock {
-    /// Its first key.
+    /// The first key that the lock covers.
     pub key: Bytes,
     pub ranges: Vec<KeyRange>,
     pub token: LockToken,
@@ -101,11 +87,11 @@ pub struct UnattachedLeases {
 /// Why nothing is locked. Locks that were granted meanwhile are released.
 #[derive(Debug)]
 pub enum AcquireLocksError {
-    /// These leases must be attached first. Everything is already released.
+    /// These leases must be attached to their regions first.
     Unattached(Vec<UnattachedLeases>),
-    /// Something has changed meanwhile, and this is what. Start again.
+    /// The transaction must start again. The text is the `reason` label of `braid_proxy_spread_retries_total`.
     Again(&'static str),
-    /// There is more to read than an answer can hold.
+    /// The data under a lock exceeds the size of a response.
     TooLarge,
     /// A region has returned an error, or the wrong kind of answer.
     Answer(region_response::Result),
@@ -113,24 +99,42 @@ pub enum AcquireLocksError {
     Failed(Status),
 }
 
+/// Why a locked primary has not confirmed a decision.
 #[derive(Debug)]
 pub enum DecideError {
-    /// The primary has aborted the transaction. It never happens, and its locks are released.
+    /// The primary has aborted the transaction, which will never commit. The locks are released.
     Over,
-    /// It changes more than a region accepts. Likewise.
+    /// The transaction changes more than a region accepts, and will never commit. The locks are released.
     TooLarge,
     /// The primary has returned an error, or the wrong kind of answer.
     Answer(region_response::Result),
-    /// The primary has not answered. The transaction may have happened.
+    /// The primary has not responded. The transaction may have committed.
     Unknown(Status),
 }
 
-/// The locks of one attempt. Dropping this releases them.
+/// What a last agent has done with a transaction.
+#[derive(Debug)]
+pub enum LastAgentOutcome {
+    /// The transaction has committed. The last agent delivers the shares, which ends the locks.
+    Committed(TxnResponse),
+    /// The transaction changes nothing. The locks are released.
+    Unchanged(TxnResponse),
+    /// The last agent has aborted the transaction, which will never commit. The locks are released.
+    Aborted,
+    /// The transaction is too large for a last agent, and will never commit there. The locks are released.
+    TooLarge,
+    /// The last agent has returned an error, or the wrong kind of response. The transaction may have committed.
+    Error(region_response::Result),
+    /// The last agent has not responded. The transaction may have committed.
+    Unknown(Status),
+}
+
+/// The locks of one attempt at a transaction. Dropping the value releases the locks, unless a decision was sent.
 pub struct TxnLocks {
     regions: Arc<RegionClient>,
     txn: TxnId,
     primary: Bytes,
-    /// Whether the primary is not locked (rule M10).
+    /// Whether the primary is a last agent, and so is not locked (rule M10).
     has_last_agent: bool,
     /// See [`LockRequest::returns_failed_txn`].
     returns_failed_txn: bool,
@@ -146,16 +150,18 @@ pub struct TxnLocks {
 enum LockAttempt {
     Taken {
         lock: GrantedLock,
-        /// These transactions have been decided, but may still hold other locks.
+        /// Transactions that held the keys before and have been decided, but may still hold other locks.
         happened: Vec<TxnId>,
         /// See [`LockResponse::contended`].
         contended: Vec<u32>,
+        /// See [`LockResponse::waited`].
+        waited: bool,
     },
     /// Another request is in the way: see [`LockResponse::contended`].
     Conflict(Vec<u32>),
-    /// The transaction would change nothing.
-    Fails,
-    /// These leases are not attached to it.
+    /// A compare fails, so the transaction would change nothing. See [`LockRequest::returns_failed_txn`] for the response.
+    Fails(Option<TxnResponse>),
+    /// These leases are not attached to the region.
     Unattached(Vec<i64>),
 }
 
@@ -166,7 +172,7 @@ enum LockWaitPolicy<'a> {
     Wait,
     /// Wait only for the locks of these transactions.
     Try {
-        /// They have been decided.
+        /// Transactions that have been decided.
         happened: &'a [TxnId],
         /// For the primary, if the other locks are requested at the same time: the term in which it must be granted, and the newest lock of
         /// that leader that was known before.
@@ -182,14 +188,14 @@ impl TxnLocks {
         parts: &[RegionLockSpec],
         timeouts: Timeouts,
     ) -> Result<(Self, Vec<GrantedLock>), AcquireLocksError> {
-        LockAcquisition::new(regions, hints, parts, timeouts).run().await
+        LockAcquisition::new(regions, hints, parts, Primary::Lowest, timeouts).lock_in_key_order().await
     }
 
-    fn new(regions: &Arc<RegionClient>, parts: &[RegionLockSpec]) -> Self {
+    fn new(regions: &Arc<RegionClient>, primary: &RegionLockSpec) -> Self {
         Self {
             regions: Arc::clone(regions),
             txn: TxnId { high: world::random_u64(), low: world::random_u64() },
-            primary: parts[0].key().clone(),
+            primary: primary.key().clone(),
             has_last_agent: false,
             returns_failed_txn: false,
             is_urgent: false,
@@ -203,8 +209,8 @@ impl TxnLocks {
         self.txn
     }
 
-    /// Whether the primary has not aborted the transaction, so that nothing under the locks has changed since they were granted. It does
-    /// that if it gets no signs of life for some seconds, for example because this process was frozen. No clock here can rule that out.
+    /// Whether the primary has not aborted the transaction, so that nothing under the locks has changed since they were granted. The
+    /// primary aborts if it gets no heartbeat for some seconds, for example because this process was frozen. No local clock can rule that out.
     ///
     /// # Errors
     /// The primary does not answer.
@@ -220,9 +226,9 @@ impl TxnLocks {
 
     /// Sends the decision to the primary, and returns the transaction's revision. There is a share for each lock, in key order.
     ///
-    /// If there is no answer, or the future is dropped, the transaction may have happened, and its shares need their locks. So only the
+    /// If there is no response, or the future is dropped, the transaction may have committed, and its shares need their locks. So only the
     /// primary's lock is released, which has no effect after a decision. Otherwise the keys would stay locked until the primary has missed
-    /// its signs of life.
+    /// its heartbeats.
     pub async fn decide(mut self, mut shares: Vec<TxnShare>, timeouts: Timeouts) -> Result<i64, DecideError> {
         if let Some(own) = shares.iter().position(|share| share.key == self.primary) {
             shares[..=own].rotate_right(1);
@@ -250,13 +256,55 @@ impl TxnLocks {
         Err(why)
     }
 
-    /// Releases everything, and waits until that is done.
+    /// Sends the transaction to its last agent, whose part is `own`. The last agent evaluates and decides it (rule M10).
+    ///
+    /// # Errors
+    /// The last agent has certainly not received the transaction. The locks are released.
+    pub async fn decide_at_last_agent(
+        mut self,
+        own: &RegionLockSpec,
+        sent: LastAgent,
+        timeouts: Timeouts,
+    ) -> Result<LastAgentOutcome, AcquireLocksError> {
+        // From here on, shares may need the locks, so dropping this future must not release them.
+        let asked = std::mem::take(&mut self.requested_keys);
+        let shares = vec![TxnShare { key: own.key().clone(), ..TxnShare::default() }];
+        let op =
+            region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent: Some(Box::new(sent)) });
+        let region_call = RegionCall { anchor: own.key(), within: |range: &KeyRange| own.lies_in(range), op: &op };
+        let outcome = match self.regions.call(region_call, timeouts).await {
+            Ok(region_response::Result::Txn(response)) if has_written(&response) => {
+                return Ok(LastAgentOutcome::Committed(response));
+            }
+            Ok(region_response::Result::Txn(response)) => Ok(LastAgentOutcome::Unchanged(response)),
+            Ok(region_response::Result::Decide(_)) => Ok(LastAgentOutcome::Aborted),
+            // An error does not prove an abort: there may have been no memory for the response.
+            Ok(answer) => {
+                tokio::spawn(abort(Arc::clone(&self.regions), self.txn, own.key().clone(), asked));
+                return Ok(LastAgentOutcome::Error(answer));
+            }
+            // A write gets this error only if all its attempts were rejected.
+            Err(CallError::Failed(status)) if lost_region::is_lost_region(&status) => {
+                Err(AcquireLocksError::Failed(status))
+            }
+            Err(CallError::Failed(status)) => {
+                tokio::spawn(abort(Arc::clone(&self.regions), self.txn, own.key().clone(), asked));
+                return Ok(LastAgentOutcome::Unknown(status));
+            }
+            Err(CallError::TooLarge) => Ok(LastAgentOutcome::TooLarge),
+            Err(CallError::Spread) => Err(AcquireLocksError::Again("split")),
+        };
+        self.requested_keys = asked;
+        self.start_release_all().await;
+        outcome
+    }
+
+    /// Releases all locks, and waits for the regions' responses.
     pub async fn release(mut self, timeouts: Timeouts) {
         release(Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.requested_keys), timeouts).await;
     }
 
-    /// Releases everything. When this returns, the requests to all regions have been sent, so later ones arrive after them. It does not
-    /// wait for the answers.
+    /// Releases all locks without waiting for the responses. On return the releases have been sent, so later requests arrive after them.
     pub async fn start_release_all(mut self) {
         let (txn, asked) = (self.txn, std::mem::take(&mut self.requested_keys));
         if asked.is_empty() {
@@ -265,8 +313,8 @@ impl TxnLocks {
         send(release(Arc::clone(&self.regions), txn, asked, Timeouts::within(plus_round_trips(RELEASE_TIMEOUT)))).await;
     }
 
-    /// Releases only these locks, in the same way. It tries for as long as the transaction may want them again, because it would then wait
-    /// for itself.
+    /// Releases only `locks`, without waiting for the responses. The releases are retried until the transaction's deadline, because a
+    /// transaction that requests these keys again would wait for its own locks.
     async fn start_release(&self, locks: Vec<GrantedLock>, timeouts: Timeouts) {
         let (regions, txn) = (Arc::clone(&self.regions), self.txn);
         send(async move {
@@ -305,22 +353,34 @@ impl TxnLocks {
             early: part.early,
             deferrable: part.deferrable && !self.is_urgent,
             last_agent: self.has_last_agent,
-            returns_failed_txn: self.returns_failed_txn,
+            returns_failed_txn: self.returns_failed_txn && matches!(how, LockWaitPolicy::Wait),
             ..LockRequest::default()
         });
         let within = |range: &KeyRange| part.lies_in(range);
         let region_call = RegionCall { anchor: part.key(), within, op: &op };
-        match self.regions.call(region_call, timeouts).await {
+        let response = self.regions.call(region_call, timeouts).await;
+        if matches!(&response, Ok(region_response::Result::Lock(lock)) if lock.conflict || lock.waited) {
+            metrics::counter!("braid_proxy_lock_conflicts_total").increment(1);
+        }
+        match response {
             Ok(region_response::Result::Lock(LockResponse { conflict: true, contended, .. })) => {
                 Ok(LockAttempt::Conflict(contended))
             }
-            Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAttempt::Fails),
+            Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAttempt::Fails(None)),
+            Ok(region_response::Result::Txn(response)) if self.returns_failed_txn => {
+                Ok(LockAttempt::Fails(Some(response)))
+            }
             Ok(region_response::Result::Lock(LockResponse {
-                token: Some(token), data, decided, contended, ..
+                token: Some(token),
+                data,
+                decided,
+                contended,
+                waited,
+                ..
             })) => {
                 let ranges = part.ranges.iter().map(key_range).collect();
                 let lock = GrantedLock { key: part.key().clone(), ranges, token, data };
-                Ok(LockAttempt::Taken { lock, happened: decided, contended })
+                Ok(LockAttempt::Taken { lock, happened: decided, contended, waited })
             }
             Ok(region_response::Result::Lock(LockResponse { unattached, .. })) if !unattached.is_empty() => {
                 Ok(LockAttempt::Unattached(unattached))
@@ -333,8 +393,11 @@ impl TxnLocks {
         }
     }
 
-    /// Sends the primary regular signs of life.
+    /// Starts to send the primary regular heartbeats, unless they are running or the primary is a last agent, which has no lock to keep.
     fn start_heartbeat(&mut self) {
+        if self.has_last_agent || self.heartbeat_task.is_some() {
+            return;
+        }
         let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
         self.heartbeat_task = Some(tokio::spawn(async move {
             let op = region_request::Op::Hold(HoldRequest { txn: Some(txn) });
@@ -374,8 +437,8 @@ impl RegionLockSpec {
         &self.ranges[0].start
     }
 
-    /// Whether a region with this range holds all of it.
-    fn lies_in(&self, range: &KeyRange) -> bool {
+    /// Whether a region with this range holds all keys of the part.
+    pub fn lies_in(&self, range: &KeyRange) -> bool {
         self.ranges.iter().all(|lock| range.contains_range(&key_range(lock)))
     }
 }
@@ -398,6 +461,29 @@ async fn release_in_region(
     if let Err(why) = regions.call(region_call, timeouts).await {
         tracing::debug!(?why, "failed to release a transaction's locks in a region");
     }
+}
+
+/// Has the last agent abort `txn` unless it has committed, and then releases the locks at `keys`.
+async fn abort(regions: Arc<RegionClient>, txn: TxnId, primary: Bytes, keys: Vec<Bytes>) {
+    let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), ..OutcomeRequest::default() });
+    let (region_call, timeouts) = (
+        RegionCall { anchor: &primary, within: |_: &_| true, op: &op },
+        Timeouts::within(plus_round_trips(RELEASE_TIMEOUT)),
+    );
+    let answer = regions.call(region_call, timeouts).await;
+    if matches!(answer, Ok(region_response::Result::Outcome(answer)) if answer.outcome() == outcome_response::Outcome::Over)
+    {
+        release(regions, txn, keys, timeouts).await;
+    }
+}
+
+fn has_written(response: &TxnResponse) -> bool {
+    response.responses.iter().any(|op| match &op.response {
+        Some(Response::ResponsePut(_)) => true,
+        Some(Response::ResponseDeleteRange(delete)) => delete.deleted > 0,
+        Some(Response::ResponseTxn(nested)) => has_written(nested),
+        Some(Response::ResponseRange(_)) | None => false,
+    })
 }
 
 /// Returns when `requests` have been sent. A task waits for the answers.

@@ -23,6 +23,7 @@ pub struct Requester {
     arrived_ms: u64,
     /// How long it was parked behind locks.
     parked_ms: u64,
+    was_parked: bool,
     /// The region's sums when it arrived, or was last unparked.
     before: WaitTimes,
     /// The worker's sum when it arrived.
@@ -38,7 +39,16 @@ impl Requester {
         before: WaitTimes,
         log_before_us: u64,
     ) -> Self {
-        Self { reply, auth_version: None, on_lock_wait, arrived_ms, parked_ms: 0, before, log_before_us }
+        Self {
+            reply,
+            auth_version: None,
+            on_lock_wait,
+            arrived_ms,
+            parked_ms: 0,
+            was_parked: false,
+            before,
+            log_before_us,
+        }
     }
 
     pub(super) fn authorized_by(self, auth_version: Option<u64>) -> Self {
@@ -50,6 +60,9 @@ impl Requester {
     }
 
     pub(super) fn on_parked(&mut self) {
+        if !std::mem::replace(&mut self.was_parked, true) {
+            metrics::counter!("braid_store_lock_waits_total").increment(1);
+        }
         self.on_lock_wait.take().into_iter().for_each(Waker::wake);
     }
 

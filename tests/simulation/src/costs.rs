@@ -28,6 +28,7 @@ use crate::programs::{SERVERS, server, world_of};
 use crate::server::name;
 use crate::{SimSetup, crash, machine, memory, net, panics, seeded_random, yield_budget};
 
+pub mod hot_keys;
 mod shapes;
 
 use shapes::{AREAS, QUEUE, RequestSampler, delete, key, puts, range};
@@ -188,8 +189,13 @@ impl CostClient {
     }
 }
 
-/// Runs `client` beside three servers.
+/// Runs `client` beside three servers with four regions.
 fn run<T: 'static>(seed: u64, client: impl AsyncFnOnce(CostClient) -> T + 'static) -> T {
+    run_with_cuts(seed, &[b"b", b"c", b"d"], client)
+}
+
+/// Runs `client` beside three servers, whose regions are split at `cuts`.
+fn run_with_cuts<T: 'static>(seed: u64, cuts: &[&[u8]], client: impl AsyncFnOnce(CostClient) -> T + 'static) -> T {
     // Before the seed applies: finding a free name may take random numbers.
     let dir = tempfile::tempdir().expect("a temporary folder");
     seeded_random::set_seed(seed);
@@ -210,7 +216,7 @@ fn run<T: 'static>(seed: u64, client: impl AsyncFnOnce(CostClient) -> T + 'stati
         Ok(())
     }));
     computers.add(move || client.take().expect("clients are started once"));
-    let machines: Vec<_> = (1..=SERVERS).map(|number| server(number, &[b"b", b"c", b"d"], dir.path())).collect();
+    let machines: Vec<_> = (1..=SERVERS).map(|number| server(number, cuts, dir.path())).collect();
     for machine in &machines {
         let machine = Arc::clone(machine);
         computers.add(move || Arc::clone(&machine).run());

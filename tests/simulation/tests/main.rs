@@ -6,6 +6,7 @@ mod costs;
 mod disaster;
 mod explore;
 mod hidden_pauses;
+mod hot_keys;
 mod kinds;
 mod programs;
 mod recoveries;

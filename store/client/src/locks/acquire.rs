@@ -1,12 +1,20 @@
-//! Follows the steps in the documentation of the parent module, for one transaction.
+//! Requests the locks of one attempt at a transaction (step 3).
+//!
+//! A lock request either *waits* for the locks in its way, or *tries*: it then gets a conflict at once, unless those locks belong to decided
+//! transactions, which end without needing anything else. Every commit path is built from one [round](LockAcquisition::round): wait for at
+//! most one lock, and then try all missing ones in parallel.
+//!
+//! - With a last agent, or in a race of compare-and-swaps, the caller runs one round, and releases everything after a conflict. The
+//!   transaction waits only while it holds no lock.
+//! - [`LockAcquisition::lock_in_key_order`] repeats rounds. After a conflict it keeps the locks on lower keys, releases those on higher
+//!   keys, and waits for the lock in the way. So transactions cannot wait for each other in a cycle.
 
-use std::slice;
 use std::sync::Arc;
 
 use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::key::strip_user;
-use braid_proto::pb::TxnId;
+use braid_proto::pb::{TxnId, region_response};
 use futures::future::join_all;
 
 use super::{
@@ -15,171 +23,233 @@ use super::{
 use crate::deadline::Timeouts;
 use crate::regions::RegionClient;
 
-/// Locks that are being taken.
+/// Which part of a transaction is its primary, and whether that part is locked.
+#[derive(Clone, Copy, Debug)]
+pub enum Primary {
+    /// The part with the lowest keys, which is locked.
+    Lowest,
+    /// The part at `index`, for whose keys compare-and-swaps race. It is locked, and no request waits to be batched.
+    Racing {
+        index: usize,
+        /// If a compare fails there, the round ends with [`AcquireLocksError::Answer`] and the transaction's response.
+        returns_failed_txn: bool,
+    },
+    /// The part at `index`, which is not locked (rule M10).
+    LastAgent {
+        index: usize,
+        /// The transaction writes a hot key there. That region batches decisions anyway, so no request waits to be batched.
+        is_hot: bool,
+    },
+}
+
+/// The locks of a transaction while they are being taken. Dropping the value releases them.
 pub struct LockAcquisition<'a> {
     regions: &'a Arc<RegionClient>,
     hints: &'a LockHints,
     parts: &'a [RegionLockSpec],
     timeouts: Timeouts,
     locks: TxnLocks,
-    /// The locks of the first parts, without a gap.
-    taken: Vec<GrantedLock>,
+    /// The index of the part that is not locked.
+    last_agent: Option<usize>,
+    /// The lock of each part, once it is granted.
+    granted: Vec<Option<GrantedLock>>,
     /// Transactions that have been decided, but may still hold locks.
     decided_txns: Vec<TxnId>,
 }
 
-/// The result of trying all locks that are left.
-enum TryLocksOutcome {
-    /// Everything is locked.
-    All,
-    /// A lock is in the way. Nothing beyond it is locked, unless it is the primary's: then everything has to be released.
-    Blocked,
-}
-
 impl<'a> LockAcquisition<'a> {
+    /// Prepares to lock `parts`, which are in key order; at least one. Nothing is sent yet.
     pub fn new(
         regions: &'a Arc<RegionClient>,
         hints: &'a LockHints,
         parts: &'a [RegionLockSpec],
+        primary: Primary,
         timeouts: Timeouts,
     ) -> Self {
-        let locks = TxnLocks::new(regions, parts);
-        Self { regions, hints, parts, timeouts, locks, taken: Vec::new(), decided_txns: hints.recently_decided() }
+        let (index, last_agent, is_urgent, returns_failed_txn) = match primary {
+            Primary::Lowest => (0, None, false, false),
+            Primary::Racing { index, returns_failed_txn } => (index, None, true, returns_failed_txn),
+            Primary::LastAgent { index, is_hot } => (index, Some(index), is_hot, false),
+        };
+        let mut locks = TxnLocks::new(regions, &parts[index]);
+        locks.has_last_agent = last_agent.is_some();
+        locks.is_urgent = is_urgent;
+        locks.returns_failed_txn = returns_failed_txn;
+        let granted = parts.iter().map(|_| None).collect();
+        Self { regions, hints, parts, timeouts, locks, last_agent, granted, decided_txns: hints.recently_decided() }
     }
 
-    pub async fn run(mut self) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
-        let primary = &self.parts[0];
-        let parallel = self.hints.parallel_term(primary).filter(|_| self.parts.len() > 1);
-        if parallel.is_some() {
-            match self.try_rest(parallel).await? {
-                TryLocksOutcome::All => return Ok((self.locks, self.taken)),
-                TryLocksOutcome::Blocked if !self.taken.is_empty() => {}
-                TryLocksOutcome::Blocked => self.restart().await,
-            }
+    /// Waits for the lock of the part at `wait_for`, and then tries all missing locks in parallel. Returns the index of the first part with
+    /// a conflict; `None`: all locks are granted. The awaited part has a conflict only if its region forbids waiting.
+    ///
+    /// # Errors
+    /// Nothing is locked any more.
+    pub async fn round(&mut self, wait_for: Option<usize>) -> Result<Option<usize>, AcquireLocksError> {
+        if let Some(index) = wait_for
+            && self.request(&[index], LockWait::Wait).await?.is_some()
+        {
+            return Ok(Some(index));
         }
-        loop {
-            self.wait_for_next(parallel).await?;
-            if self.taken.len() == self.parts.len() || matches!(self.try_rest(None).await?, TryLocksOutcome::All) {
-                return Ok((self.locks, self.taken));
-            }
-        }
+        self.try_missing(None).await
     }
 
-    /// Tries all locks that are left at once. `parallel`: the primary's is one of them, and must be granted in this term.
-    async fn try_rest(&mut self, parallel: Option<(u64, u64)>) -> Result<TryLocksOutcome, AcquireLocksError> {
-        // One of them may have to wait, and the primary needs signs of life meanwhile.
-        self.start_heartbeat();
-        let first = self.taken.len();
-        let left = &self.parts[first..];
-        self.locks.requested_keys.extend(left.iter().map(|part| part.key().clone()));
-        let asked = left.iter().enumerate().map(|(at, part)| {
-            let how = LockWaitPolicy::Try { happened: &self.decided_txns, parallel: parallel.filter(|_| at == 0) };
-            self.locks.request_lock(part, how, self.timeouts)
-        });
-        let answers: Vec<LockAttempt> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
-        self.locks.requested_keys.truncate(self.locks.requested_keys.len() - left.len());
-        let (mut missing, mut fails, mut conflicts) = (Vec::new(), false, false);
-        let mut behind = Vec::new();
-        for ((at, part), answer) in (first..).zip(left).zip(answers) {
-            match answer {
-                LockAttempt::Taken { lock, .. } => {
-                    self.locks.requested_keys.push(part.key().clone());
-                    match conflicts {
-                        true => behind.push(lock),
-                        false => self.taken.push(lock),
-                    }
+    /// The owner of the locks, and the granted locks in key order.
+    pub fn into_locks(self) -> (TxnLocks, Vec<GrantedLock>) {
+        (self.locks, self.granted.into_iter().flatten().collect())
+    }
+
+    /// Releases all locks without waiting for the responses.
+    pub async fn release(self) {
+        self.locks.start_release_all().await;
+    }
+
+    /// Locks all parts, and waits only in key order.
+    ///
+    /// Unless the primary is contended, the first round tries its lock together with the others. That request names the term of the leader
+    /// that must grant it, because a participant may already have asked that leader for the record, and "no record" is final (rule M3).
+    pub(super) async fn lock_in_key_order(mut self) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
+        let (hints, parts) = (self.hints, self.parts);
+        let parallel = hints.parallel_term(&parts[0]).filter(|_| parts.len() > 1);
+        let mut conflict = if parallel.is_some() { self.try_missing(parallel).await? } else { Some(0) };
+        while let Some(index) = conflict {
+            self.release_beyond(index).await;
+            let known_decided = self.decided_txns.len();
+            if self.request(&[index], LockWait::Wait).await?.is_some() {
+                // The lock in the way may last, so the transaction must not hold others while it waits.
+                self.restart().await;
+                if index > 0 {
+                    let part = RegionLockSpec { attaches: Vec::new(), ..parts[index].clone() };
+                    Box::pin(wait_until_free(self.regions, &part, self.timeouts)).await?;
                 }
-                LockAttempt::Conflict(_) => conflicts = true,
-                LockAttempt::Fails => fails = true,
-                LockAttempt::Unattached(leases) => missing.push(UnattachedLeases { part: at, leases }),
+                return Err(AcquireLocksError::Again("conflict"));
+            }
+            if let Some(primary) = self.granted[0].as_ref().filter(|_| index == 0) {
+                // If the leader's term has changed, that was why the first request was rejected.
+                let was_refused = parallel.is_some_and(|(term, _)| term == primary.token.term);
+                if was_refused || self.decided_txns.len() > known_decided {
+                    hints.conflicts.record_lock_conflict(&parts[0].ranges, &[]);
+                }
+                hints.learn(primary.token);
+            }
+            conflict = self.round(None).await?;
+        }
+        Ok(self.into_locks())
+    }
+
+    /// Tries all missing locks in parallel. See [`LockWaitPolicy::Try`] for `parallel`.
+    async fn try_missing(&mut self, parallel: Option<(u64, u64)>) -> Result<Option<usize>, AcquireLocksError> {
+        // A request may wait for a decided transaction, and the primary needs heartbeats meanwhile.
+        self.locks.start_heartbeat();
+        let is_missing = |index: &usize| self.granted[*index].is_none() && self.last_agent != Some(*index);
+        let missing: Vec<usize> = (0..self.parts.len()).filter(is_missing).collect();
+        self.request(&missing, LockWait::Try { parallel }).await
+    }
+
+    /// Requests the locks of the parts at `indexes` in parallel, and returns the first index with a conflict. After an error, all locks are
+    /// released, so that the caller's next step cannot wait for them.
+    async fn request(&mut self, indexes: &[usize], wait: LockWait) -> Result<Option<usize>, AcquireLocksError> {
+        let (parts, held) = (self.parts, self.locks.requested_keys.len());
+        self.locks.requested_keys.extend(indexes.iter().map(|index| parts[*index].key().clone()));
+        let requests = indexes.iter().map(|&index| {
+            let policy = match wait {
+                LockWait::Wait => LockWaitPolicy::Wait,
+                LockWait::Try { parallel } => {
+                    LockWaitPolicy::Try { happened: &self.decided_txns, parallel: parallel.filter(|_| index == 0) }
+                }
+            };
+            self.locks.request_lock(&parts[index], policy, self.timeouts)
+        });
+        let responses: Result<Vec<LockAttempt>, _> = join_all(requests).await.into_iter().collect();
+        let outcome = responses.and_then(|responses| {
+            self.locks.requested_keys.truncate(held);
+            self.record(indexes.iter().copied().zip(responses), wait)
+        });
+        if outcome.is_err() {
+            self.restart().await;
+        }
+        outcome
+    }
+
+    /// Keeps the locks that `responses` grant, and tells the conflict table what the requests have met.
+    fn record(
+        &mut self,
+        responses: impl Iterator<Item = (usize, LockAttempt)>,
+        wait: LockWait,
+    ) -> Result<Option<usize>, AcquireLocksError> {
+        let (parts, conflicts) = (self.parts, &self.hints.conflicts);
+        let (mut conflict, mut failure, mut unattached) = (None, None, Vec::new());
+        for (index, response) in responses {
+            let part = &parts[index];
+            match response {
+                LockAttempt::Taken { lock, happened, contended, waited } => {
+                    conflicts.record_writers(&part.ranges, &contended);
+                    if waited && wait == LockWait::Wait {
+                        conflicts.record_wait(&part.ranges);
+                    }
+                    self.decided_txns.extend(happened);
+                    self.locks.requested_keys.push(part.key().clone());
+                    self.granted[index] = Some(lock);
+                }
+                LockAttempt::Conflict(contended) => {
+                    match wait {
+                        // An earlier copy of the request may have arrived after all, and its lock may be the one in the way.
+                        LockWait::Wait => self.locks.requested_keys.push(part.key().clone()),
+                        // The primary also rejects an outdated term, which is no contention.
+                        LockWait::Try { parallel: Some(_) } if index == 0 => {}
+                        LockWait::Try { .. } => conflicts.record_lock_conflict(&part.ranges, &contended),
+                    }
+                    conflict = conflict.or(Some(index));
+                }
+                LockAttempt::Fails(response) => {
+                    conflicts.record_compares(part, false);
+                    failure = Some(response.map_or(AcquireLocksError::Again("compare"), |response| {
+                        AcquireLocksError::Answer(region_response::Result::Txn(response))
+                    }));
+                }
+                LockAttempt::Unattached(leases) => unattached.push(UnattachedLeases { part: index, leases }),
             }
         }
         // Without its leases, a region grants nothing, however often it is asked.
-        if !missing.is_empty() {
-            return Err(self.release_and_fail(AcquireLocksError::Unattached(missing)).await);
+        if !unattached.is_empty() {
+            return Err(AcquireLocksError::Unattached(unattached));
         }
-        if fails {
-            return Err(self.release_and_fail(AcquireLocksError::Again(FAILS)).await);
-        }
-        if !conflicts {
-            return Ok(TryLocksOutcome::All);
-        }
-        if self.taken.is_empty() {
-            return Ok(TryLocksOutcome::Blocked);
-        }
-        self.locks.requested_keys.truncate(self.taken.len());
-        if !behind.is_empty() {
-            self.locks.start_release(behind, self.timeouts).await;
-        }
-        Ok(TryLocksOutcome::Blocked)
+        failure.map_or(Ok(conflict), Err)
     }
 
-    /// Takes the next lock, and waits for whatever is in the way. `parallel`: the term in which the primary was tried.
-    async fn wait_for_next(&mut self, parallel: Option<(u64, u64)>) -> Result<(), AcquireLocksError> {
-        let at = self.taken.len();
-        let part = &self.parts[at];
-        self.locks.requested_keys.push(part.key().clone());
-        let answer = self.locks.request_lock(part, LockWaitPolicy::Wait, self.timeouts).await?;
-        if let LockAttempt::Taken { lock, happened, .. } = answer {
-            if at == 0 {
-                // If the leader's term has changed, that was why the first attempt was rejected.
-                let refused = parallel.is_some_and(|(term, _)| term == lock.token.term);
-                if refused || !happened.is_empty() {
-                    self.hints.conflicts.record_lock_conflict(&part.ranges, &[]);
-                }
-                self.hints.learn(lock.token);
-            }
-            self.decided_txns.extend(happened);
-            self.taken.push(lock);
-            self.start_heartbeat();
-            return Ok(());
+    /// Releases the locks on higher keys than those of the part at `index`, for which the transaction is about to wait.
+    async fn release_beyond(&mut self, index: usize) {
+        if index == 0 {
+            // Requests that have met the other locks may have been told by the primary that this id has no record.
+            return self.restart().await;
         }
-        let why = match answer {
-            LockAttempt::Unattached(leases) => {
-                AcquireLocksError::Unattached(vec![UnattachedLeases { part: at, leases }])
-            }
-            LockAttempt::Fails => {
-                self.hints.conflicts.record_compares(part, false);
-                AcquireLocksError::Again(FAILS)
-            }
-            // An earlier copy of the request may have arrived after all, and its lock may be in the way.
-            LockAttempt::Conflict(_) | LockAttempt::Taken { .. } => {
-                let why = self.release_and_fail(AcquireLocksError::Again("conflict")).await;
-                if at > 0 {
-                    let part = RegionLockSpec { attaches: Vec::new(), ..part.clone() };
-                    Box::pin(wait_until_free(self.regions, &part, self.timeouts)).await?;
-                }
-                return Err(why);
-            }
-        };
-        self.locks.requested_keys.pop();
-        Err(self.release_and_fail(why).await)
+        let beyond: Vec<GrantedLock> = self.granted[index..].iter_mut().filter_map(Option::take).collect();
+        // All lower parts are locked, and were requested in key order.
+        self.locks.requested_keys.truncate(index);
+        if !beyond.is_empty() {
+            self.locks.start_release(beyond, self.timeouts).await;
+        }
     }
 
-    /// Releases everything, and starts again under another id.
+    /// Releases all locks, and takes a new transaction id, so that a late release cannot end a later lock. The lowest part becomes the
+    /// primary.
     async fn restart(&mut self) {
-        metrics::counter!("braid_proxy_lock_conflicts_total").increment(1);
-        self.taken.clear();
-        std::mem::replace(&mut self.locks, TxnLocks::new(self.regions, self.parts)).start_release_all().await;
-    }
-
-    /// Releases everything. So whatever the caller does next cannot have to wait for these locks.
-    async fn release_and_fail(&mut self, why: AcquireLocksError) -> AcquireLocksError {
-        self.taken.clear();
-        std::mem::replace(&mut self.locks, TxnLocks::new(self.regions, self.parts)).start_release_all().await;
-        why
-    }
-
-    /// From now on, the primary gets signs of life.
-    fn start_heartbeat(&mut self) {
-        if self.locks.heartbeat_task.is_none() {
-            self.locks.start_heartbeat();
-        }
+        self.granted.fill_with(|| None);
+        std::mem::replace(&mut self.locks, TxnLocks::new(self.regions, &self.parts[0])).start_release_all().await;
     }
 }
 
-/// Waits for the locks and barriers that are in the way of `part`, without taking a lock. Its request queues like any other, and has a
+/// A [`LockWaitPolicy`] without the list of decided transactions, which belongs to the [`LockAcquisition`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LockWait {
+    Wait,
+    Try { parallel: Option<(u64, u64)> },
+}
+
+/// Waits for the locks and barriers that are in the way of `part`, without taking a lock. The request queues like any other, and has a
 /// compare that always fails.
+///
+/// # Errors
+/// The region does not respond, or the leases of `part` are not attached to it.
 pub async fn wait_until_free(
     regions: &Arc<RegionClient>,
     part: &RegionLockSpec,
@@ -193,17 +263,12 @@ pub async fn wait_until_free(
         ..Compare::default()
     };
     let probe = RegionLockSpec { reads: Vec::new(), compares: vec![never], ..part.clone() };
-    let mut locks = TxnLocks::new(regions, slice::from_ref(&probe));
+    let mut locks = TxnLocks::new(regions, &probe);
     locks.requested_keys.push(probe.key().clone());
     let response = locks.request_lock(&probe, LockWaitPolicy::Wait, timeouts).await?;
     if !matches!(response, LockAttempt::Taken { .. }) {
         locks.requested_keys.clear();
     }
     locks.start_release_all().await;
-    if matches!(response, LockAttempt::Unattached(_)) { Err(AcquireLocksError::Again(UNATTACHED)) } else { Ok(()) }
+    if matches!(response, LockAttempt::Unattached(_)) { Err(AcquireLocksError::Again("unattached")) } else { Ok(()) }
 }
-
-/// Why a transaction must attach its leases again.
-pub const UNATTACHED: &str = "unattached";
-/// Why a transaction must be evaluated again before it locks anything.
-pub const FAILS: &str = "compare";

@@ -3,6 +3,10 @@
 //!
 //! A key has a conflict when a lock request meets another request there, and when two transactions of this process write it at the same
 //! time. So a hot key keeps its count while a last agent writes it without any lock. All counts halve every [`HALF_LIFE`].
+//!
+//! A transaction may write contended keys in several regions. If one key is far hotter than the others, its region is the last agent, and
+//! the others are locked. Otherwise the keys are *ordered*: all their transactions wait in key order. Mixing both ways causes deadlocks, so
+//! keys stay ordered for as long as lock requests wait for them, whatever their counts do meanwhile.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -25,15 +29,18 @@ const REPEATED: u32 = 2;
 const HOT: u32 = 4;
 /// Compare-and-swaps of a key are racing after this many losses. Each win halves the count, so occasional failures never get there.
 const RACING: u32 = 4;
-/// Only the first keys of a large transaction are counted.
+/// The value of a flag that lasts for one or two half-lives.
+const RECENT: u32 = 2;
+/// The most keys of one transaction whose conflicts are counted.
 const TXN_KEYS_MAX: usize = 256;
 /// A table with more keys drops those that are neither hot nor being written.
 const KEYS_MAX: usize = 4_096;
 
+/// The recent conflicts of the transactions in this process, by key.
 #[derive(Debug, Default)]
 pub struct ConflictTable(Mutex<ConflictState>);
 
-/// The keys that a transaction may write. Until this is dropped, other transactions that write them count as conflicts.
+/// The keys that a transaction may write. Until the value is dropped, other transactions that write them count as conflicts.
 pub struct WriteIntent<'a> {
     table: &'a ConflictTable,
     keys: Vec<KeyHash>,
@@ -41,17 +48,18 @@ pub struct WriteIntent<'a> {
 
 /// How a transaction commits with a last agent. Regions are indexes of its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LastAgentChoice {
+pub struct LastAgentChoice {
+    /// The region that is not locked, and that evaluates and decides the transaction.
     pub agent: usize,
     /// Another region whose lock is probably taken, so it is waited for instead of tried.
     pub contended: Option<usize>,
     /// The transaction writes a hot key at its last agent.
     pub is_hot: bool,
-    /// It races others for the next version of a key there.
+    /// The transaction races others for the next version of a key at its last agent.
     pub is_racing: bool,
 }
 
-/// Keys may be long. If two have the same hash, they share their counts.
+/// The hash that stands for a key, which may be long. Keys with the same hash share their counts.
 type KeyHash = u64;
 
 #[derive(Debug, Default)]
@@ -71,8 +79,10 @@ struct KeyConflicts {
     /// Transactions of this process that are writing the key.
     writers: u32,
     count: u32,
-    /// Above 0 for one or two half-lives after a lock request has met another one.
+    /// Whether a lock request has recently met another one at the key: above 0 for one or two half-lives.
     lock_conflicts: u32,
+    /// Whether the key is ordered: above 0 for one or two half-lives after that was last confirmed.
+    ordered: u32,
     lost_swaps: u32,
     /// The period for which the counts hold.
     period: u64,
@@ -81,7 +91,7 @@ struct KeyConflicts {
 }
 
 impl ConflictTable {
-    /// A transaction that locks `ranges` begins.
+    /// Registers a transaction that locks `ranges` as a writer of their keys.
     pub fn begin<'a>(&self, ranges: impl IntoIterator<Item = &'a LockRange>) -> WriteIntent<'_> {
         let written = ranges.into_iter().filter(|range| range.exclusive);
         let keys: Vec<KeyHash> = written.take(TXN_KEYS_MAX).map(|range| hash(&range.start)).collect();
@@ -102,19 +112,13 @@ impl ConflictTable {
         ranges.iter().take(TXN_KEYS_MAX).any(|range| state.get(hash(&range.start)).lock_conflicts > 0)
     }
 
-    /// Whether one of these keys has a conflict of any kind.
-    pub fn has_conflicts(&self, ranges: &[LockRange]) -> bool {
-        let state = self.lock();
-        ranges.iter().take(TXN_KEYS_MAX).any(|range| state.get(hash(&range.start)).count > 0)
-    }
-
     /// Whether a transaction with these keys and compares in one region races others for the next version of a key.
     pub fn is_racing(&self, ranges: &[LockRange], compares: &[Compare]) -> bool {
         self.lock().is_racing(ranges, compares)
     }
 
-    /// A lock request has met another one at the `contended` indexes of its ranges. If the store has named none, it was at a key that the
-    /// request writes, or else at any.
+    /// Records that a lock request has met another one at the `contended` indexes of its `ranges`. If the store has named none, the conflict
+    /// counts for every key that the request writes, or else for all its keys.
     pub(super) fn record_lock_conflict(&self, ranges: &[LockRange], contended: &[u32]) {
         let writes = ranges.iter().any(|range| range.exclusive);
         let is_suspect = |index: &u32, range: &LockRange| match contended {
@@ -123,19 +127,41 @@ impl ConflictTable {
         };
         let mut state = self.lock();
         for (_, range) in (0_u32..).zip(ranges).filter(|(index, range)| is_suspect(index, range)).take(TXN_KEYS_MAX) {
-            state.count(hash(&range.start)).lock_conflicts = 2;
+            state.count(hash(&range.start)).lock_conflicts = RECENT;
         }
     }
 
-    /// A lock was granted while others were writing the keys at the `contended` indexes of its ranges. They wait for it now.
+    /// Records that a lock request has waited at one of the contended keys in `ranges`. The counts stay, because the conflict that made the
+    /// request wait has been counted.
+    pub(super) fn record_wait(&self, ranges: &[LockRange]) {
+        let mut state = self.lock();
+        for key in ranges.iter().take(TXN_KEYS_MAX).map(|range| hash(&range.start)) {
+            if state.get(key).count > 0 {
+                state.entry(key).lock_conflicts = RECENT;
+            }
+        }
+    }
+
+    /// Records that the last agent at index `agent` keeps aborting the transaction with these `parts`. If other parts have contended keys,
+    /// the cause is probably a deadlock with transactions that wait in key order, so those keys become ordered.
+    pub fn record_repeated_abort(&self, parts: &[RegionLockSpec], agent: usize) {
+        let mut state = self.lock();
+        let is_contended = |index: &usize| *index != agent && state.written(&parts[*index]).count > 0;
+        let contended: Vec<usize> = (0..parts.len()).filter(is_contended).collect();
+        if !contended.is_empty() {
+            contended.into_iter().chain([agent]).for_each(|index| state.set_ordered(&parts[index]));
+        }
+    }
+
+    /// Records that a lock was granted while other requests were writing the keys at the `contended` indexes of its `ranges`.
     pub(super) fn record_writers(&self, ranges: &[LockRange], contended: &[u32]) {
         for range in contended.iter().filter_map(|index| ranges.get(*index as usize)) {
             self.lock().count(hash(&range.start));
         }
     }
 
-    /// The compares of `part` have held, or one has failed. That concerns only the keys that it swaps.
-    pub(super) fn record_compares(&self, part: &RegionLockSpec, have_held: bool) {
+    /// Records whether the compares of `part` have held. The result counts only for keys that `part` both compares and writes.
+    pub fn record_compares(&self, part: &RegionLockSpec, have_held: bool) {
         for key in swapped_keys(&part.ranges, &part.compares) {
             let mut state = self.lock();
             let lost = &mut state.entry(key).lost_swaps;
@@ -143,29 +169,31 @@ impl ConflictTable {
         }
     }
 
-    /// Chooses the region of the hottest key that the transaction writes. Of two that are about equally hot, it is the higher one, so that
-    /// all processes wait in key order. A key that is only compared counts if no written one does. `None`: more than two regions are hot.
-    pub(super) fn choose(&self, parts: &[RegionLockSpec]) -> Option<LastAgentChoice> {
-        let state = self.lock();
+    /// Chooses the last agent of a transaction with these `parts`. `None`: the transaction must lock all parts in key order.
+    ///
+    /// The last agent is the region of the hottest key that the transaction writes. A key that is only compared counts if no written one
+    /// does. If the keys of several parts are ordered, only a transaction with exactly two parts keeps a last agent, which is the higher one.
+    pub fn choose(&self, parts: &[RegionLockSpec]) -> Option<LastAgentChoice> {
+        let mut state = self.lock();
         let rank = |part: &RegionLockSpec, exclusive: bool| {
             let ranges = part.ranges.iter().filter(|range| range.exclusive == exclusive);
             let repeated = ranges.map(|range| state.get(hash(&range.start))).filter(|key| key.count >= REPEATED);
             repeated.map(|key| (key.count, key.sequence)).max().unwrap_or_default()
         };
-        let ranks: Vec<_> = parts.iter().map(|part| (rank(part, true), rank(part, false))).collect();
-        let written = |index: usize| ranks[index].0.0;
-        let hottest = (0..parts.len()).rev().max_by_key(|index| ranks[*index])?;
-        let hot_min = HOT.max(written(hottest) / 2);
-        let hot: Vec<usize> = (0..parts.len()).filter(|index| written(*index) >= hot_min).collect();
+        let hottest =
+            (0..parts.len()).rev().max_by_key(|index| (rank(&parts[*index], true), rank(&parts[*index], false)))?;
+        let written: Vec<KeyConflicts> = parts.iter().map(|part| state.written(part)).collect();
+        let ordered = state.ordered_parts(parts, &written, hottest);
         let is_racing = |index: &usize| state.is_racing(&parts[*index].ranges, &parts[*index].compares);
         let racing = (0..parts.len()).find(is_racing);
-        let (agent, contended) = match hot[..] {
+        let is_hot = written[hottest].count >= HOT;
+        let (agent, contended) = match ordered[..] {
+            [] if is_hot => (hottest, racing.filter(|racing| *racing != hottest)),
             [] => (racing.unwrap_or(hottest), None),
-            [only] => (only, racing.filter(|racing| *racing != only)),
-            [lower, higher] => (higher, Some(lower)),
+            [lower, higher] if parts.len() == 2 => (higher, Some(lower)),
             _ => return None,
         };
-        Some(LastAgentChoice { agent, contended, is_hot: !hot.is_empty(), is_racing: is_racing(&agent) })
+        Some(LastAgentChoice { agent, contended, is_hot, is_racing: is_racing(&agent) })
     }
 
     fn lock(&self) -> MutexGuard<'_, ConflictState> {
@@ -182,7 +210,7 @@ impl Drop for WriteIntent<'_> {
         for key in &self.keys {
             let entry = state.entry(*key);
             entry.writers -= 1;
-            if (entry.writers, entry.count, entry.lock_conflicts, entry.lost_swaps) == (0, 0, 0, 0) {
+            if (entry.writers, entry.count, entry.lock_conflicts, entry.ordered, entry.lost_swaps) == (0, 0, 0, 0, 0) {
                 state.keys.remove(key);
             }
         }
@@ -214,6 +242,49 @@ impl ConflictState {
         entry
     }
 
+    /// The highest counts among the keys that `part` writes.
+    fn written(&self, part: &RegionLockSpec) -> KeyConflicts {
+        written_keys(part).map(|key| self.get(key)).fold(KeyConflicts::default(), |max, key| KeyConflicts {
+            writers: max.writers.max(key.writers),
+            count: max.count.max(key.count),
+            lock_conflicts: max.lock_conflicts.max(key.lock_conflicts),
+            ordered: max.ordered.max(key.ordered),
+            ..max
+        })
+    }
+
+    /// Makes the hottest keys that `part` writes ordered.
+    fn set_ordered(&mut self, part: &RegionLockSpec) {
+        let count_max = self.written(part).count;
+        for key in written_keys(part) {
+            if self.get(key).count == count_max {
+                self.entry(key).ordered = RECENT;
+            }
+        }
+    }
+
+    /// The indexes of the parts that must be waited for in key order: none, or at least two. Keeps their keys ordered.
+    fn ordered_parts(&mut self, parts: &[RegionLockSpec], written: &[KeyConflicts], hottest: usize) -> Vec<usize> {
+        let hot = &written[hottest];
+        let is_about_as_hot = |key: &KeyConflicts| key.count >= HOT.max(hot.count / 2);
+        // Beside a third part, a key that is waited for stays locked for three commits, where locking all parts takes two. That matters
+        // once most writers of the hottest key are queueing for this one.
+        let is_bottleneck =
+            |key: &KeyConflicts| parts.len() > 2 && key.writers >= HOT && 3 * key.writers > 2 * hot.writers;
+        let is_rival = |index: usize| is_about_as_hot(&written[index]) || is_bottleneck(&written[index]);
+        let has_rival = (0..parts.len()).any(|index| index != hottest && is_rival(index));
+        let is_ordered =
+            |index: &usize| written[*index].ordered > 0 || (has_rival && (*index == hottest || is_rival(*index)));
+        let ordered: Vec<usize> = (0..parts.len()).filter(is_ordered).collect();
+        if ordered.len() < 2 {
+            return Vec::new();
+        }
+        if has_rival || ordered.iter().any(|index| written[*index].lock_conflicts > 0) {
+            ordered.iter().for_each(|index| self.set_ordered(&parts[*index]));
+        }
+        ordered
+    }
+
     fn is_racing(&self, ranges: &[LockRange], compares: &[Compare]) -> bool {
         swapped_keys(ranges, compares).any(|key| self.get(key).lost_swaps >= RACING)
     }
@@ -225,6 +296,7 @@ impl KeyConflicts {
         Self {
             count: (self.count >> halvings).max(if self.count >= REPEATED { REPEATED } else { 0 }),
             lock_conflicts: self.lock_conflicts >> halvings,
+            ordered: self.ordered >> halvings,
             lost_swaps: self.lost_swaps >> halvings,
             period,
             ..self
@@ -236,6 +308,10 @@ fn hash(key: &[u8]) -> KeyHash {
     let mut hasher = DefaultHasher::new();
     hasher.write(key);
     hasher.finish()
+}
+
+fn written_keys(part: &RegionLockSpec) -> impl Iterator<Item = KeyHash> {
+    part.ranges.iter().filter(|range| range.exclusive).take(TXN_KEYS_MAX).map(|range| hash(&range.start))
 }
 
 /// The keys that are written, and must equal a version that exists.

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::RegionLockSpec;
 use super::conflicts::ConflictTable;
 
+/// What the coordinators of one process know about contended keys, region leaders and recent decisions.
 #[derive(Debug, Default)]
 pub struct LockHints {
     pub conflicts: ConflictTable,
@@ -24,10 +25,10 @@ pub struct LockHints {
 
 /// The leader of a region.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct KnownLeader {
-    /// Its term, and the newest seq that it has named.
+pub struct KnownLeader {
+    /// The leader's term, and the newest seq that it has named.
     pub token: Option<LockToken>,
-    /// When it last answered the question who leads. `None`: it was not asked.
+    /// When the leader last responded to a query for its term. `None`: it was never queried.
     pub asked_at: Option<Instant>,
 }
 
@@ -41,32 +42,34 @@ impl LockHints {
         (!self.conflicts.is_contended(&primary.ranges)).then_some((token.term, token.seq))
     }
 
-    pub(super) fn leader(&self, region: RegionId) -> KnownLeader {
+    /// What is known of the leader of `region`.
+    pub fn leader(&self, region: RegionId) -> KnownLeader {
         self.leaders.get(&region).map(|known| *known).unwrap_or_default()
     }
 
-    /// A region's leader has granted the lock `token` of a primary.
+    /// Records the term in which a primary has granted the lock `token`.
     pub(super) fn learn(&self, token: LockToken) {
         self.leaders.entry(RegionId(token.region_id)).or_default().token = Some(token);
     }
 
-    /// The leader of a region has answered the question who leads with `token`.
-    pub(super) fn learn_leader(&self, token: LockToken) -> KnownLeader {
+    /// Records `token`, with which a region's leader has responded to a query for its term.
+    pub fn learn_leader(&self, token: LockToken) -> KnownLeader {
         let known = KnownLeader { token: Some(token), asked_at: Some(batch::now()) };
         self.leaders.insert(RegionId(token.region_id), known);
         known
     }
 
-    /// `store` has responded as a last agent.
-    pub(super) fn record_response(&self, store: StoreId) {
+    /// Records that `store` has just responded as a last agent.
+    pub fn record_response(&self, store: StoreId) {
         self.responses.insert(store, batch::now());
     }
 
-    pub(super) fn last_response(&self, store: StoreId) -> Option<Instant> {
+    /// When `store` last responded as a last agent.
+    pub fn last_response(&self, store: StoreId) -> Option<Instant> {
         self.responses.get(&store).map(|at| *at)
     }
 
-    /// `txn`, whose coordinator is in this process, was decided.
+    /// Records that `txn`, whose coordinator is in this process, was decided.
     pub fn decided(&self, txn: TxnId) {
         let mut happened = self.decided.lock();
         if happened.len() >= DECIDED_TXNS_MAX {

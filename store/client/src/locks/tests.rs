@@ -13,8 +13,6 @@ use parking_lot::Mutex;
 
 use super::*;
 
-mod last_agent;
-
 /// A region's answer to a lock request.
 enum ScriptedLockResponse {
     Locked,
@@ -33,10 +31,6 @@ struct Script {
     lines: VecDeque<ScriptedLockResponse>,
     /// The answer to a decision; `None`: there is none.
     decision: Option<DecideResponse>,
-    /// The next responses of last agents.
-    last_agent: VecDeque<region_response::Result>,
-    /// The region that has absorbed the one that is asked for its leader.
-    merged_into: Option<u64>,
     asked: Vec<String>,
     txns: Vec<TxnId>,
 }
@@ -79,19 +73,7 @@ impl RegionService for Store {
                 script.asked.push(format!("r{region} release{one}"));
                 region_response::Result::Release(ReleaseResponse {})
             }
-            region_request::Op::Hold(_) => {
-                let region_id = script.merged_into.unwrap_or(region);
-                let leader = Some(LockToken { region_id, term: 4 + script.elections, seq: 1 });
-                region_response::Result::Hold(HoldResponse { over: true, leader, ..HoldResponse::default() })
-            }
-            region_request::Op::Decide(DecideRequest { last_agent: Some(sent), .. }) => {
-                let locks: Vec<u64> =
-                    sent.participants.iter().map(|lock| lock.token.expect("a token").region_id).collect();
-                script
-                    .asked
-                    .push(format!("r{region} decide in {} with {locks:?}", sent.leader.expect("a leader").term));
-                script.last_agent.pop_front().expect("a response")
-            }
+            region_request::Op::Hold(_) => region_response::Result::Hold(HoldResponse::default()),
             region_request::Op::Decide(_) => {
                 let Some(decision) = script.decision else { return Box::pin(std::future::pending()) };
                 region_response::Result::Decide(decision)
@@ -390,4 +372,12 @@ async fn a_decision_that_is_dropped_releases_only_the_primary() {
         tokio::task::yield_now().await;
         assert_eq!(world.asked(), ["r1 release one"]);
     }
+}
+
+#[tokio::test]
+async fn conflict_outside_the_primary_is_remembered() {
+    let world = World::new([]);
+    world.take_all([ScriptedLockResponse::Locked, ScriptedLockResponse::Locked, ScriptedLockResponse::Conflict]).await;
+    let is_contended = |key| world.hints.conflicts.is_contended(&part(0, key, &[]).ranges);
+    assert_eq!(["a", "n", "u"].map(is_contended), [false, false, true]);
 }

@@ -54,9 +54,9 @@ pub use lock_table::{LOCKS_MAX, LockTable, OVERDUE_TICKS, STATUS_CHECK_TICKS, UN
 pub enum TxnOutcome {
     /// There is no record, so the transaction is over.
     Over,
-    /// Its number has not been requested yet.
+    /// The transaction's revision has not been requested yet.
     Undecided,
-    /// It has happened at this revision.
+    /// The transaction has committed at this revision.
     Committed(i64),
     /// Ask again when this item is applied.
     Wait(u64),
@@ -65,12 +65,12 @@ pub enum TxnOutcome {
 /// Why a read must wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadBlocker {
-    /// This item is not applied yet.
+    /// The item with this seq is not applied yet.
     InFlight(u64),
-    /// The transaction with this lock has happened at or below the revision, and this region is still doing its share. When that is done,
-    /// the lock ends.
+    /// The transaction with this lock has committed at or below the read's revision, and this region has not finished applying its share.
+    /// The lock ends with the share.
     Share(LockToken),
-    /// A transaction may have happened at or below the revision; its primary knows.
+    /// A transaction may have committed at or below the read's revision. Only its primary knows.
     Lock {
         token: LockToken,
         txn: TxnId,
@@ -234,7 +234,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 let may_lock = self.may_lock(to.as_ref(), head.position, &request, &wanted, passed.as_ref());
                 self.leader_state.barrier = self.leader_state.barrier.take().or(passed);
                 match may_lock {
-                    LockAdmission::Grant => self.lock(to, request, &wanted)?,
+                    LockAdmission::Grant => self.lock(to, request, &wanted, head.was_parked)?,
                     LockAdmission::Park => {
                         self.park(QueuedCommand { to, command: Command::Lock(request), ..head }, wanted)
                     }
@@ -309,7 +309,7 @@ impl<R, W> LeaderState<R, W> {
         }
     }
 
-    /// Everything up to `seq` is applied.
+    /// Updates the locks after all items up to `seq` were applied: delivers decisions, and wakes the requests that waited.
     pub fn locks_applied(&mut self, seq: u64, effects: &mut Vec<Effect<R, W>>) {
         if self.locks.is_empty() {
             return;

@@ -44,7 +44,6 @@ async fn concurrent_writers_find_the_hot_key_without_a_lock_conflict() {
     (0..10).for_each(|_| overlap(&table, "dir", 1));
     assert_eq!((agent(&table, &create), table.lock().keys.len()), (0, 0));
     overlap(&table, "dir", 8);
-    assert_eq!(create.each_ref().map(|part| table.has_conflicts(&part.ranges)), [false, true]);
     let choice = LastAgentChoice { agent: 1, contended: None, is_hot: true, is_racing: false };
     assert_eq!(table.choose(&create), Some(choice));
     tokio::time::advance(100 * HALF_LIFE).await;
@@ -92,15 +91,62 @@ async fn race_outside_the_hot_region_leaves_that_unlocked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_hot_regions_are_taken_in_key_order_and_three_are_locked() {
+async fn two_hot_regions_are_taken_in_key_order_and_with_a_third_part_all_are_locked() {
     let (table, parts) = (ConflictTable::default(), ["a", "b", "c"].map(|key| part(&[key])));
     overlap(&table, "a", 32);
     overlap(&table, "b", 8);
     assert_eq!(agent(&table, &parts), 0, "b is far less hot");
     overlap(&table, "b", 16);
-    assert_eq!(table.choose(&parts).map(|choice| (choice.agent, choice.contended)), Some((1, Some(0))));
-    overlap(&table, "c", 32);
+    assert_eq!(table.choose(&parts[..2]).map(|choice| (choice.agent, choice.contended)), Some((1, Some(0))));
     assert_eq!(table.choose(&parts), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_stay_ordered_while_lock_requests_wait_whatever_their_counts() {
+    let (table, create) = (ConflictTable::default(), ["counter", "dir", "inode"].map(|key| part(&[key])));
+    overlap(&table, "counter", 16);
+    overlap(&table, "dir", 12);
+    for _ in 0..10 {
+        assert_eq!(table.choose(&create), None);
+        overlap(&table, "counter", 64);
+        table.record_wait(&create[0].ranges);
+        tokio::time::advance(HALF_LIFE).await;
+    }
+    assert_eq!(
+        agent(&table, &[part(&["counter"]), part(&["other"]), part(&["inode"])]),
+        0,
+        "one ordered key is no pair"
+    );
+    for _ in 0..3 {
+        table.choose(&create);
+        overlap(&table, "counter", 64);
+        tokio::time::advance(HALF_LIFE).await;
+    }
+    assert_eq!(agent(&table, &create), 0, "no request has waited for a while");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rare_key_for_which_most_writers_queue_is_ordered() {
+    let (table, create) = (ConflictTable::default(), ["counter", "dir", "inode"].map(|key| part(&[key])));
+    overlap(&table, "dir", 200);
+    let begin = |parts: &[RegionLockSpec]| table.begin(parts.iter().flat_map(|part| &part.ranges));
+    let _queued: Vec<_> = (0..8).map(|_| begin(&create[..2])).collect();
+    let without_counter: Vec<_> = (0..8).map(|_| begin(&create[1..2])).collect();
+    assert_eq!(agent(&table, &create), 1, "half of the directory's writers do not need the counter");
+    drop(without_counter);
+    assert_eq!(agent(&table, &create[..2]), 1, "without a third part, locking the directory gains nothing");
+    assert_eq!(table.choose(&create), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_aborts_order_only_a_transaction_with_a_second_contended_key() {
+    let (table, create) = (ConflictTable::default(), ["counter", "dir", "inode"].map(|key| part(&[key])));
+    overlap(&table, "counter", 64);
+    table.record_repeated_abort(&create, 0);
+    table.record_lock_conflict(&create[1].ranges, &[0]);
+    assert_eq!(agent(&table, &create), 0);
+    table.record_repeated_abort(&create, 0);
+    assert_eq!(table.choose(&create), None);
 }
 
 #[tokio::test(start_paused = true)]

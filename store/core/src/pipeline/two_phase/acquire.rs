@@ -42,13 +42,13 @@ const LAST_AGENT_RECORDS_MAX: usize = 1_024;
 /// What happens to a lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LockAdmission {
-    /// It is granted.
+    /// The lock is granted.
     Grant,
-    /// It is parked.
+    /// The request is parked until the locks in its way end.
     Park,
-    /// It is answered with a conflict.
+    /// The request is answered with a conflict.
     Conflict,
-    /// Its client is gone. The lock would remain until the transaction is aborted.
+    /// The request's sender is gone. A lock would remain until the transaction is aborted.
     Cancelled,
 }
 
@@ -133,15 +133,15 @@ impl<R, W> Evaluator<'_, R, W> {
         contended.map(|(index, _)| index).collect()
     }
 
-    /// Whether this is a primary's lock that was requested together with the others, and a participant may have been told that there is no
-    /// record.
+    /// Whether `request` is for a primary's lock that was requested together with the others, and a participant may have been told that
+    /// there is no record.
     fn comes_too_late(&self, request: &LockRequest) -> bool {
         let leader =
             LockToken { region_id: request.primary_region, term: request.primary_term, seq: request.primary_seq };
         leader.term != 0 && !self.may_create_record(request.txn.unwrap_or_default(), leader)
     }
 
-    /// Whether this is the `leader` that the coordinator knew before it requested any lock, and has not declared `txn` over since.
+    /// Whether this peer is the `leader` that the coordinator knew before it requested any lock, and has not declared `txn` over since.
     pub(super) fn may_create_record(&self, txn: TxnId, leader: LockToken) -> bool {
         let led = &self.leader_state.leader_term;
         let here = leader.region_id == self.cross_term.region.id && leader.term == led.term.0;
@@ -149,12 +149,13 @@ impl<R, W> Evaluator<'_, R, W> {
         here && led.denied.allows(txn, leader.seq)
     }
 
-    /// Locks keys that nobody has locked, unless the transaction would change nothing.
+    /// Locks keys that nobody has locked, unless the transaction would change nothing. `waited`: the request was parked before.
     pub(super) fn lock(
         &mut self,
         mut to: Option<R>,
         request: LockRequest,
         wanted: &[(KeyRange, bool)],
+        waited: bool,
     ) -> Result<(), Damaged> {
         // A transaction that already has locks here gets more in any case. It may have two parts here if their regions were merged, and
         // must not wait for itself.
@@ -187,7 +188,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 return Ok(());
             }
             LockReadOutcome::Fails { rests_on: depends_on, .. } => {
-                let response = LockResponse { fails: true, ..LockResponse::default() };
+                let response = LockResponse { fails: true, waited, ..LockResponse::default() };
                 self.reply_compare_failed(to, region_response::Result::Lock(response), depends_on);
                 return Ok(());
             }
@@ -230,6 +231,7 @@ impl<R, W> Evaluator<'_, R, W> {
             decided,
             changes_first: true,
             contended,
+            waited,
             ..LockResponse::default()
         };
         let response = region_response::Result::Lock(response);
@@ -353,7 +355,7 @@ const DECIDED_MAX: usize = 64;
 
 /// What a lock request finds.
 enum LockReadOutcome {
-    /// This data.
+    /// All compares hold, and this is the data under the lock.
     Holds(Vec<LockedData>),
     /// One of the compares does not hold.
     Fails {

@@ -79,7 +79,7 @@ impl<R, W> Evaluator<'_, R, W> {
         }
     }
 
-    /// Does this region's share of a transaction that has happened.
+    /// Logs this region's share of a committed transaction, together with the end of its lock (step 7).
     pub fn commit(&mut self, to: Option<R>, request: CommitRequest) {
         let share = self.expand_small_range_deletes(request.share.unwrap_or_default());
         let done = region_response::Result::Commit(CommitResponse {});

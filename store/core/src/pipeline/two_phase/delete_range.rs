@@ -48,9 +48,9 @@ pub const PROGRESS_TICKS: u32 = 4;
 pub struct DeleteRangeState {
     /// The keys that are still locked, once only wipes are left to apply.
     pub(super) locked: Option<KeySet>,
-    /// The same before the last chunk, until the requests that it has freed are woken.
+    /// The keys that were locked before the last chunk. Kept until the requests that the chunk has freed are woken.
     locked_before: Option<KeySet>,
-    /// The wipe has advanced since waiting requests last heard of it.
+    /// Whether the delete has advanced since the waiting requests were last told of its progress.
     has_stepped: bool,
     /// See [`RunningDelete::keys_left`].
     keys_left: Option<u64>,
@@ -64,7 +64,7 @@ impl DeleteRangeState {
         state
     }
 
-    /// `row` is applied.
+    /// Updates the state after `row` was applied.
     pub(super) fn advance(&mut self, row: &StoredLock) {
         let locked = only_range_deletes_left(row).then(|| row.wipes.iter().map(range_of).collect());
         self.locked_before = std::mem::replace(&mut self.locked, locked);
@@ -198,7 +198,7 @@ impl<R, W> Pipeline<R, W> {
 }
 
 impl TxnLock {
-    /// Whether its transaction has happened, and has ranges left to wipe here.
+    /// Whether the lock's transaction has committed, and has ranges left to delete in this region.
     pub fn is_deleting_range(&self) -> bool {
         self.row.revision > 0 && !self.row.wipes.is_empty()
     }

@@ -9,14 +9,14 @@ use super::lock::TxnLock;
 
 /// How long a finished record waits for an entry before it gets its own.
 pub const FINISHED_WAIT_MS: u64 = 5_000;
-/// Larger records do not wait, because every replica keeps them in memory.
+/// The largest record whose deletion waits for an entry. Every replica keeps waiting records in memory.
 const WAITING_BYTES_MAX: usize = 64 << 10;
 
 /// The deletions of finished records that are not proposed yet.
 #[derive(Debug, Default)]
 pub struct FinishedRecords {
     rows: Vec<LockRow>,
-    /// When they need an entry of their own. Meaningless without rows.
+    /// When the deletions of the records need an entry of their own. Meaningless without rows.
     due_ms: u64,
 }
 

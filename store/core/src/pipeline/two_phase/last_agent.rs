@@ -30,20 +30,20 @@ use crate::view::{BaseView, Damaged, FoundRecord, OverlayView, Visit, merge};
 pub struct LastAgentTxn {
     pub txn: TxnId,
     pub request: EvalRequest,
-    /// Its keys in this region, and whether each may be written.
+    /// The transaction's keys in this region, and whether each may be written.
     pub accesses: Vec<(KeyRange, bool)>,
-    /// The key of its record.
+    /// The key of the transaction's record.
     primary: Bytes,
     /// The only leader that knows whether a participant was told that the transaction is over.
     leader: LockToken,
-    /// The leases that it may attach here, and anywhere.
+    /// The leases that the transaction may attach to keys in this region. `leases` has those of all regions.
     attaches: Vec<i64>,
     leases: HashSet<i64>,
     /// An empty share for each lock.
     shares: Vec<TxnShare>,
     /// The locked ranges in key order, each with the index of its share.
     locked: Vec<(KeyRange, usize)>,
-    /// The live keys in them.
+    /// The live keys in the locked ranges.
     records: BTreeMap<Bytes, Record>,
     deferrable: bool,
 }
@@ -77,7 +77,8 @@ impl LastAgentTxn {
         decision
     }
 
-    /// Whether it has locked only keys below those in this region. Then it waits here in key order, like a lock request.
+    /// Whether the transaction has locked only keys below those in this region. Then its decision waits here in key order, like a lock
+    /// request.
     pub(super) fn is_in_key_order(&self) -> bool {
         self.locked.iter().all(|(range, _)| range.start < self.primary)
     }

@@ -25,26 +25,26 @@ const POSTPONE_TICKS_MAX: u32 = 120;
 pub struct TxnLock {
     /// The replicated row, as it is applied, or will be when the item that creates it is applied.
     pub row: StoredLock,
-    /// The seq of the item that created it. 0: it existed before this term.
+    /// The seq of the item that created the lock. 0: the lock existed before this term.
     pub created_seq: u64,
-    /// The seq of the item in flight that ends it. Once that item is evaluated, the overlay shows its changes.
+    /// The seq of the item in flight that ends the lock. Once that item is evaluated, the overlay shows the transaction's changes.
     pub ended: Option<u64>,
     /// The row that an item in flight will leave, and that item's seq. The revision of a decision is filled in when it arrives.
     pub next: Option<(u64, StoredLock)>,
-    /// Its next step (a wipe or a removal) is queued or in flight.
+    /// Whether the lock's next step, a chunk of a delete or the lock's removal, is queued or in flight.
     pub stepping: bool,
     pub(super) delete_range: DeleteRangeState,
     /// The next step is not queued before `age` has reached this.
     pub step_at: u32,
-    /// How soon its decision needs an entry.
+    /// How soon the transaction's decision needs an entry.
     pub urgency: Urgency,
-    /// Its transaction is over: the primary has said so, or this is the record and its coordinator has disconnected.
+    /// Whether the transaction is over: the primary has said so, or this lock is the record and the coordinator has disconnected.
     pub over: bool,
-    /// The connection of its coordinator. 0: unknown.
+    /// The connection of the transaction's coordinator. 0: unknown.
     pub connection: u64,
-    /// Its coordinator is connected, and has not locked the primary (rule M10).
+    /// Whether the transaction's coordinator is connected, and has not locked the primary (rule M10).
     pub has_last_agent: bool,
-    /// Work has waited for it, so its primary is asked at short intervals.
+    /// Whether a request has waited for the lock, so that the primary is asked for the outcome at short intervals.
     pub is_polled: bool,
     /// The transaction's number is greater than this: the lock's floor, or a later answer of the primary (rule M7).
     pub later_than: i64,
@@ -54,13 +54,13 @@ pub struct TxnLock {
     pub undelivered: Vec<LockToken>,
     /// The number of ticks since the lock was created, or since this term began.
     pub age: u32,
-    /// The number of ticks since the last sign of life: of the coordinator for a record, otherwise of the primary. If there was none, the
-    /// same as `age`.
+    /// The number of ticks since the coordinator's last heartbeat if the lock is a record, and otherwise since the primary's last response.
+    /// Equal to `age` if there was none.
     pub unresponsive_ticks: u32,
     /// The keys that are locked, exclusively or shared. For a record, those that were locked until the transaction was decided.
     exclusive: KeySet,
     shared: KeySet,
-    /// The same as they were asked for (true: exclusively): single keys, and other ranges.
+    /// The locked keys as they were requested (true: exclusively): single keys here, and other ranges in `range_spans`.
     pub(super) point_keys: Vec<(Bytes, bool)>,
     pub(super) range_spans: Vec<(KeyRange, bool)>,
 }
@@ -119,34 +119,34 @@ impl TxnLock {
         self.is_only_record() || self.exclusive.contains(primary) || self.shared.contains(primary)
     }
 
-    /// Whether nothing is locked any more. What is left records that the transaction has happened.
+    /// Whether no key is locked any more, so that the row only records that the transaction has committed.
     pub fn is_only_record(&self) -> bool {
         self.row.ranges.is_empty()
     }
 
-    /// Whether its transaction may still be aborted.
+    /// Whether the lock's transaction may still be aborted.
     pub fn is_undecided(&self) -> bool {
         self.row.revision == 0 && self.ended.is_none() && self.next.is_none()
     }
 
-    /// Whether it may remain, because its primary does not answer.
+    /// Whether the lock may remain indefinitely, because the transaction's primary does not respond.
     pub fn is_overdue(&self) -> bool {
         self.is_undecided() && !self.is_record() && self.unresponsive_ticks >= OVERDUE_TICKS
     }
 
-    /// Whether it may remain for long. Requests that wait for it must then hold no other lock, and delay nobody.
+    /// Whether the lock may remain for long. A request that waits for such a lock must hold no other lock, and must delay no other request.
     pub fn may_last(&self) -> bool {
         self.is_overdue() || self.is_deleting_range()
     }
 
-    /// Whether its transaction is over without a decision. Only the primary ends it by itself, if the coordinator is unresponsive for too
-    /// long (rule M4).
+    /// Whether the lock's transaction is over without a decision. Only the primary aborts a transaction by itself, when the coordinator has
+    /// been unresponsive for too long (rule M4).
     pub fn is_over(&self) -> bool {
         let is_given_up = self.is_record() && self.unresponsive_ticks > UNRESPONSIVE_TICKS_MAX;
         self.is_undecided() && (self.over || is_given_up)
     }
 
-    /// Whether evaluations have to respect it.
+    /// Whether evaluations have to respect the lock.
     pub fn is_held(&self) -> bool {
         sabotage!(
             M8,
@@ -157,18 +157,19 @@ impl TxnLock {
         self.ended.is_none() && !self.row.ranges.is_empty()
     }
 
-    /// Whether its transaction may still attach `lease` to keys here.
+    /// Whether the lock's transaction may still attach `lease` to keys here.
     pub fn attaches(&self, lease: i64) -> bool {
         self.is_held() && self.row.attaches.contains(&lease)
     }
 
-    /// Whether it blocks a read, or a write, of `span`.
+    /// Whether the lock blocks a read, or a write, of `span`.
     pub fn conflicts_with(&self, span: &KeyRange, writes: bool) -> bool {
         sabotage!(M2, return false);
         self.is_held() && self.has_locked(span, writes)
     }
 
-    /// Whether it has locked, or had locked, anything against a read, or a write, of `span`. During a wipe, only the rest of that counts.
+    /// Whether the lock as it was granted conflicts with a read, or a write, of `span`. During a large delete, only the keys that are left
+    /// still block requests.
     pub fn has_locked(&self, span: &KeyRange, writes: bool) -> bool {
         if let Some(locked) = &self.delete_range.locked {
             return locked.overlaps(span);
@@ -176,7 +177,7 @@ impl TxnLock {
         self.exclusive.overlaps(span) || (writes && self.shared.overlaps(span))
     }
 
-    /// The keys where others may wait for it. `None`: they may wait anywhere, because of its leases.
+    /// The keys at which other requests may be waiting for the lock. `None`: they may be waiting anywhere, because of the lock's leases.
     pub fn keys(&self) -> Option<KeySet> {
         let mut keys = self.exclusive.clone();
         keys.extend(self.shared.clone());
@@ -188,13 +189,13 @@ impl TxnLock {
         self.row.ranges.iter().map(|range| (key_range(range), range.exclusive))
     }
 
-    /// Whether this is a record whose decision is in flight, and has shares for other regions.
+    /// Whether the lock is a record whose decision is in flight, and has shares for other regions.
     pub fn is_being_decided(&self) -> bool {
         self.row.revision == 0 && self.next.as_ref().is_some_and(|(_, row)| !row.shares.is_empty())
     }
 
-    /// What a transaction that has happened at or below `revision` still has to wipe, if its lock hides nothing else. For a read at that
-    /// revision, these keys are deleted.
+    /// The ranges that the lock's transaction still has to delete, if it has committed at or below `revision` and the lock hides nothing
+    /// else. A read at that revision treats these keys as deleted.
     pub fn pending_deletes_at(&self, revision: i64) -> Option<&[RangeDelete]> {
         let row = &self.row;
         let only_wipes = row.revision > 0 && row.revision <= revision && row.changes.is_empty();
@@ -207,14 +208,13 @@ impl TxnLock {
         idle && !self.is_only_record()
     }
 
-    /// The data for its next step cannot be read. The step is repeated after a pause, which is as long as the lock has existed, so it
-    /// doubles each time.
+    /// Postpones the lock's next step, whose data cannot be read. The pause is as long as the lock has existed, so it doubles each time.
     pub fn postpone_step(&mut self) {
         self.stepping = false;
         self.step_at = self.age.saturating_add(self.age.clamp(1, POSTPONE_TICKS_MAX));
     }
 
-    /// Its next step waits for the next tick.
+    /// Makes the lock's next step wait for the next tick.
     pub fn pause_step(&mut self) {
         self.stepping = false;
         self.step_at = self.age.saturating_add(1);
@@ -239,7 +239,7 @@ impl TxnLock {
         self.row.token.unwrap_or_default()
     }
 
-    /// The key under which its row is stored, together with the token. It lies in the region.
+    /// The key under which the lock's row is stored, together with the token. The key lies in the region.
     pub fn row_key(&self) -> Bytes {
         match self.row.ranges.first() {
             Some(range) if !self.is_record() => range.start.clone(),

@@ -45,7 +45,7 @@ impl LockIndex {
         holders.filter(move |(_, exclusive)| writes || *exclusive).map(|(token, _)| *token)
     }
 
-    /// Whether no key is locked by its name.
+    /// Whether the index has no locked single key.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -20,7 +20,8 @@ pub const STATUS_CHECK_TICKS: u32 = 2;
 pub const OVERDUE_TICKS: u32 = 2 * STATUS_CHECK_TICKS;
 /// The maximum number of locks in one region. Beyond it, new ones are rejected as busy.
 pub const LOCKS_MAX: usize = 4_096;
-/// So many of the oldest locks are compared with a request directly. Often there are no more, or one of them is in the way.
+/// How many of the oldest locks are compared with a request directly, without the index. Often there are no more locks, or one of the
+/// oldest is in the way.
 const COMPARED_LOCKS: usize = 2;
 
 #[derive(Debug, Default)]
@@ -126,7 +127,7 @@ impl LockTable {
         !self.all_conflicting(spans, |lock| !lock.may_last())
     }
 
-    /// Whether it has to wait for a lock that may never end.
+    /// Whether a request for `spans` has to wait for a lock whose primary does not respond.
     pub fn are_overdue_at(&self, spans: &[(KeyRange, bool)]) -> bool {
         !self.all_conflicting(spans, |lock| !lock.is_overdue())
     }
@@ -149,7 +150,7 @@ impl LockTable {
         ended.collect()
     }
 
-    /// The rows that item `seq` writes have their revisions now.
+    /// Records the revisions in the rows that item `seq` writes.
     pub fn on_revisions(&mut self, seq: u64, rows: &[LockRow]) {
         for row in rows {
             // Only decisions write a row that changes here, and one item may end thousands of locks.
@@ -164,8 +165,8 @@ impl LockTable {
         }
     }
 
-    /// Everything up to `seq` is applied. Removes locks that have ended, and updates the rows of others. Returns the tokens of those that
-    /// are decided now.
+    /// Updates the table after all items up to `seq` were applied: removes the locks that have ended, and updates the rows of the others.
+    /// Returns the tokens of the locks that are now decided.
     pub fn applied(&mut self, seq: u64) -> Vec<LockToken> {
         let mut decided = Vec::new();
         self.retain(|lock| match lock.next.take_if(|(by, _)| *by <= seq) {

@@ -17,7 +17,7 @@ const PIECES_MAX: usize = 512;
 pub const PIECES_BYTES_MAX: usize = 64 << 10;
 
 pub struct DeleteChunk {
-    /// Each with its sub-revision.
+    /// The chunk's deletes, each with its sub-revision.
     deletes: Vec<(u32, Change)>,
     bytes: usize,
     scale: usize,
@@ -50,12 +50,12 @@ impl DeleteChunk {
         Ok(chunk)
     }
 
-    /// The total size of its keys.
+    /// The total size of the chunk's keys.
     pub fn key_bytes(&self) -> usize {
         self.deletes.iter().map(|(_, change)| change.key.len()).sum()
     }
 
-    /// Its deletes together with `others`, in the order of their sub-revisions.
+    /// The chunk's deletes together with `others`, in the order of their sub-revisions.
     pub fn into_changes(mut self, others: Vec<Change>, their_subs: Vec<u32>) -> (Vec<Change>, Vec<u32>) {
         self.deletes.extend(their_subs.into_iter().zip(others));
         self.deletes.sort_by_key(|(sub, _)| *sub);
@@ -107,7 +107,7 @@ fn cut(range_deletes: &mut Vec<RangeDelete>, at: usize, key: &Bytes, view: &Over
     Ok(at + 1)
 }
 
-/// Neither may be empty.
+/// Whether the ranges of a delete and of a request have a key in common. Neither range may be empty.
 fn overlaps(range_delete: &RangeDelete, span: &KeyRange) -> bool {
     (range_delete.end.is_empty() || span.start < range_delete.end)
         && (span.end.is_empty() || range_delete.start < span.end)

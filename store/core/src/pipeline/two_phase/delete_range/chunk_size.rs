@@ -7,7 +7,7 @@ use super::{DELETE_CHUNK_KEYS, delete_chunk_keys};
 
 /// Steps that measure the latency. The fastest counts.
 const PROBES: u32 = 4;
-/// Steps after which it is measured again.
+/// The number of chunks after which the commit latency is measured again.
 const CYCLE: u32 = 128;
 /// The part of a probe, in milliseconds, that is spent on its keys.
 const WORK_MS: u64 = 2;

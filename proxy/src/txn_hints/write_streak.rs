@@ -8,7 +8,7 @@ const TRUSTED: u32 = 8;
 /// The most writes that count: a few failed compares are tolerated, and a run of them is noticed soon.
 const CREDIT_MAX: u32 = 4 * TRUSTED;
 
-/// See the module's documentation.
+/// Whether the recent transactions of a process have written, so that the next one is expected to write too.
 #[derive(Default)]
 pub struct WriteStreak(AtomicU32);
 

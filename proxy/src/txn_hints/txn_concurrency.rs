@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// So many transactions in progress are a crowd.
+/// The number of transactions in progress from which a process counts as busy.
 const CROWD_MIN: u32 = 4;
 /// For how many more transactions a crowd is remembered. Those that share a commit group end together, and their clients return one by one.
 const REMEMBERED: u32 = 16;
