@@ -41,7 +41,8 @@ impl ClusterClients {
 
     /// The same for a process that is only a store.
     pub fn for_store(cluster_id: ClusterId, placement: Arc<PlacementClient>, args: &ProcessArgs) -> Self {
-        Self::with_policy(cluster_id, placement, None, ConnectionPolicy::OnDemand, args)
+        // A store shares regions with about twelve others, so in such a cluster it is connected to nearly all stores anyway.
+        Self::with_policy(cluster_id, placement, None, ConnectionPolicy::WarmUpTo { stores: 13 }, args)
     }
 
     fn with_policy(
@@ -57,8 +58,7 @@ impl ClusterClients {
             Arc::clone(&placement),
             member,
         );
-        let bytes = args.request_memory_bytes.unwrap_or_else(budgets::request_memory);
-        let budget = MemoryBudget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
+        let budget = budgets::client_budget(args.request_memory_bytes);
         tokio::spawn(show(budget.clone()));
         let regions = RegionClient::with_policy(cluster_id, Arc::clone(&placement), policy, budget);
         Self { placement, numbers, regions }
@@ -67,9 +67,11 @@ impl ClusterClients {
 
 async fn show(budget: MemoryBudget) {
     metrics::gauge!("braid_request_memory_limit_bytes").set(budget.limit() as f64);
-    let held = metrics::gauge!("braid_request_memory_bytes");
+    metrics::gauge!("braid_client_memory_limit_bytes").set(budget.total() as f64);
+    let (held, used) = (metrics::gauge!("braid_request_memory_bytes"), metrics::gauge!("braid_client_memory_bytes"));
     loop {
         held.set(budget.held() as f64);
+        used.set(budget.used() as f64);
         tokio::time::sleep(SHOW_EVERY).await;
     }
 }

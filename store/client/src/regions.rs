@@ -46,6 +46,7 @@ use crate::read_revision::no_leader;
 use crate::retry::{self, RetryClass, RetryDecision, RouteUpdate};
 use crate::route_table::{PROBE_INTERVAL, Route};
 use crate::router::{RouteError, Router};
+use crate::stores::connection::StoreStreamError;
 use crate::stores::{ConnectionPolicy, PendingStoreResponse, StoreClients};
 use crate::trace::{self, RequestPhase};
 
@@ -461,6 +462,19 @@ impl RegionClient {
     /// Connects to all known stores, or keeps those connections for another minute. For a process that may soon be unable to connect.
     pub fn keep_connected(&self) {
         self.stores.keep_connected();
+    }
+
+    /// Whether `store` runs in another process, whose address is known.
+    pub fn is_remote(&self, store: StoreId) -> bool {
+        !self.stores.is_local(store) && self.stores.address(store).is_some()
+    }
+
+    /// See [`StoreClients::check_connection`].
+    ///
+    /// # Errors
+    /// One of the connections or calls fails, or takes too long.
+    pub async fn check_connection(&self, store: StoreId, call_back: Option<StoreId>) -> Result<(), StoreStreamError> {
+        Box::pin(self.stores.check_connection(store, call_back)).await
     }
 
     /// Learns addresses of stores that do not come with placement's routes.

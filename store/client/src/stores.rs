@@ -11,19 +11,24 @@ use std::task::Poll;
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
+use braid_common::pool::{Callee, PoolPeer};
 use braid_placement_client::RelayRoutes;
+use braid_proto::election_timing::plus_round_trips;
 use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
-    EtcdError, NotLeader, Refusal, RegionRequest, RegionResponse, Saturation, Store, Unknown, refusal, region_response,
+    CheckConnectionRequest, EtcdError, NotLeader, Refusal, RegionRequest, RegionResponse, Saturation, Store, Unknown,
+    refusal, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_world::batch;
 use futures::FutureExt as _;
 use parking_lot::RwLock;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
+use connection::StoreStreamError;
 use outbox::IncomingResponse;
 use remote::RemoteStore;
 
@@ -33,8 +38,11 @@ pub enum ConnectionPolicy {
     /// For a process with a proxy, whose clients must not wait for a handshake: this many connections to each store, made as soon as a
     /// route names it, and kept.
     Warm(usize),
-    /// For a store without a proxy, which has nothing to do with most others: one connection, made for a request and closed when idle.
+    /// One connection to each store, made for a request and closed when idle.
     OnDemand,
+    /// For a store without a proxy: one warm connection to each store that is learned while the cluster has at most this many `stores`, and
+    /// connections on demand to later ones. In a large cluster, most stores never call each other.
+    WarmUpTo { stores: usize },
 }
 
 /// Every store that this process can reach.
@@ -139,6 +147,21 @@ impl StoreClients {
             .for_each(|(_, remote)| remote.keep_connected());
     }
 
+    /// Calls `store` on a new connection. With `call_back`, that store must in turn call the named store on a new connection.
+    ///
+    /// # Errors
+    /// One of the connections or calls fails, or takes too long.
+    pub async fn check_connection(&self, store: StoreId, call_back: Option<StoreId>) -> Result<(), StoreStreamError> {
+        let address = self.address(store).ok_or(StoreStreamError::Unknown)?;
+        let channel = PoolPeer::at(&address).connect().await?.to(Callee::Store(self.cluster_id, store));
+        let mut client = RegionStoreClient::new(self.relays.generations.sign(channel));
+        let request = CheckConnectionRequest { call_back_store_id: call_back.map_or(0, |store| store.0) };
+        // A call back adds a connection and a call.
+        let steps: u32 = if call_back.is_some() { 3 } else { 1 };
+        timeout(plus_round_trips(connection::OPEN_TIMEOUT) * steps, client.check_connection(request)).await??;
+        Ok(())
+    }
+
     /// Learns the addresses of stores. A store with a new address gets a new connection. Known stores that are not in the list are kept,
     /// because another answer of placement may have been newer.
     pub fn learn(&self, stores: &[Store]) {
@@ -152,10 +175,12 @@ impl StoreClients {
             let mut remotes = self.remote.write();
             if !is_known(&remotes) {
                 tracing::debug!(store = %id, address, "resolved store address");
-                remotes.insert(
-                    id,
-                    RemoteStore::new(self.cluster_id, id, address, &self.relays, self.policy, &self.budget),
-                );
+                let known = stores.len().max(remotes.len() + usize::from(!remotes.contains_key(&id)));
+                let policy = match self.policy {
+                    ConnectionPolicy::WarmUpTo { stores } if known <= stores => ConnectionPolicy::Warm(1),
+                    policy => policy,
+                };
+                remotes.insert(id, RemoteStore::new(self.cluster_id, id, address, &self.relays, policy, &self.budget));
             }
         }
     }

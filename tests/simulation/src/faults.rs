@@ -54,6 +54,8 @@ enum ActiveFault {
     Late,
     /// The server's store fails most puts.
     Failing(ComputerId),
+    /// The server's store accepts no new connections.
+    Refusing(ComputerId),
     /// The server leaves the cluster, and is never restarted.
     Retired(ComputerId),
 }
@@ -69,6 +71,7 @@ impl ActiveFault {
             | Self::Stuck(server)
             | Self::Stopping(server)
             | Self::Failing(server)
+            | Self::Refusing(server)
             | Self::Retired(server)
             | Self::Vanished(server, _) => Some(*server),
             Self::Cut(_)
@@ -731,6 +734,10 @@ impl FaultContext<'_, '_> {
             ActiveFault::Stuck(server) => {
                 self.sim_clients.cluster_state.mark_unresponsive(false, self.computers.elapsed());
                 machine::gets_stuck(server, None);
+            }
+            ActiveFault::Refusing(server) => {
+                self.sim_clients.cluster_state.mark_unresponsive(false, self.computers.elapsed());
+                net::set_refusing(server, crate::server::STORE_PORT, false);
             }
             ActiveFault::Failing(server) => {
                 self.sim_clients.cluster_state.mark_unresponsive(false, self.computers.elapsed());

@@ -128,6 +128,8 @@ struct SimNetwork {
     /// By receiver and connection: when TCP retransmits what a paused computer has missed. Nothing arrives before that.
     retransmissions: BTreeMap<(ComputerId, u64), u64>,
     listeners: BTreeMap<(ComputerId, u16), Arc<Mutex<AcceptQueue>>>,
+    /// Ports that refuse new connections from other computers.
+    refusing: BTreeSet<(ComputerId, u16)>,
     /// Both ends of each connection, by its number.
     ends: BTreeMap<u64, [ConnectionEnd; 2]>,
     connections: u64,
@@ -207,6 +209,7 @@ impl SimNetwork {
             distance: 0,
             retransmissions: BTreeMap::new(),
             listeners: BTreeMap::new(),
+            refusing: BTreeSet::new(),
             ends: BTreeMap::new(),
             connections: 0,
             silent: BTreeSet::new(),
@@ -343,7 +346,8 @@ fn deliver(computer: ComputerId, what: NetEvent, now: u64) {
         NetEvent::Knock(port, theirs) => {
             wire.state.lock().held_since = None;
             let listener = NET.with_borrow(|net| net.listeners.get(&(computer, port)).cloned());
-            if let Some(listener) = listener {
+            let is_refused = wire.way.0 != computer && NET.with_borrow(|net| net.refusing.contains(&(computer, port)));
+            if let Some(listener) = listener.filter(|_| !is_refused) {
                 theirs.end.to.send(&[]);
                 let mut waiting = listener.lock();
                 waiting.connections.push_back(theirs);
@@ -364,6 +368,14 @@ fn give_up(wire: &Arc<HalfConnection>) {
 /// From now on nothing passes this way.
 pub fn cut(way: NetPath) {
     NET.with_borrow_mut(|net| _ = net.cuts.entry(way).or_default());
+}
+
+/// Sets whether `port` of `computer` refuses new connections from other computers. Open connections stay.
+pub fn set_refusing(computer: ComputerId, port: u16, refuses: bool) {
+    NET.with_borrow_mut(|net| match refuses {
+        true => _ = net.refusing.insert((computer, port)),
+        false => _ = net.refusing.remove(&(computer, port)),
+    });
 }
 
 /// Whether any traffic from one computer to another is cut.

@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 pub(super) const ACCEPTS_DRAIN_KEY: &str = "braid-accepts-drain";
 const LAST_REQUEST_KEY: &str = "braid-last-request";
 /// Time limit for the first answer.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Error)]
 pub enum StoreStreamError {

@@ -111,7 +111,7 @@ impl RemoteStore {
         let (health, saturation) = (Arc::new(OutageTracker::default()), Arc::default());
         let (streams, is_warm) = match policy {
             ConnectionPolicy::Warm(streams) => (streams.max(1), true),
-            ConnectionPolicy::OnDemand => (1, false),
+            ConnectionPolicy::OnDemand | ConnectionPolicy::WarmUpTo { .. } => (1, false),
         };
         let connection = |_| {
             let (outbox, detours) = (RequestOutbox::new(Arc::clone(&health), budget.clone()), Arc::clone(detours));

@@ -21,7 +21,7 @@ use tokio::time::{sleep, sleep_until};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::ConnectionPolicy::{OnDemand, Warm};
+use super::ConnectionPolicy::{OnDemand, Warm, WarmUpTo};
 use super::remote::{IDLE_CHECK, IDLE_MAX};
 use super::*;
 use crate::router::Router;
@@ -92,6 +92,7 @@ echo_store! {
     change_peers(ChangePeersRequest) -> ChangePeersResponse;
     merge_region(MergeRegionRequest) -> MergeRegionResponse;
     create_regions(CreateRegionsRequest) -> CreateRegionsResponse;
+    check_connection(CheckConnectionRequest) -> CheckConnectionResponse;
 }
 
 fn echo(frame: RequestFrame) -> ResponseFrame {
@@ -232,6 +233,18 @@ async fn store_that_may_soon_be_unable_to_connect_keeps_its_connections() {
     assert!(net.dialled.take().contains(&1));
     assert!(is_served(&stores).await);
     assert!(!net.dialled.take().contains(&1), "the request found a connection");
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_keeps_idle_connections_only_in_a_small_cluster() {
+    for (stores_max, connections) in [(1, 0), (2, 2)] {
+        let (net, stores) = routed(WarmUpTo { stores: stores_max }).await;
+        net.stores_are_up.set(true);
+        sleep(2 * FORGOTTEN).await;
+        assert!(is_served(&stores).await);
+        sleep(2 * FORGOTTEN).await;
+        assert_eq!(net.open_connections(), connections, "two stores, and a limit of {stores_max}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,6 +6,9 @@
 //! | its database | each apply thread takes a step, or has nothing to do | 3 s |
 //! | the sequencer, if it is a store | an answer, or nothing to ask | 2 s |
 //!
+//! A store is also unfit after three checks in a row have found that it cannot make or accept new connections. Its open connections keep
+//! its leaders in office, but a store or proxy that is not connected to it cannot reach them.
+//!
 //! Hosts tell each other their fitness with every message about support. An unfit host hands its leaders to fit ones, and lets these
 //! campaign first (`peer/evict_leader.rs`).
 //!
@@ -29,6 +32,8 @@ const UNSURE_AFTER: Duration = Duration::from_millis(400);
 const PROBATION: Duration = Duration::from_millis(1_500);
 /// A process whose workers have not woken up for this long has stood still as a whole. Their samples are much closer together.
 const PAUSE: Duration = Duration::from_secs(1);
+/// A store is unsure after one failed check of new connections, and unfit after this many in a row.
+const FAILED_CONNECTION_CHECKS_MAX: u32 = 3;
 const WAS_PAUSED: &str = "this store's process was paused or starved of CPU: check its machine and its CPU limit";
 
 /// Something that a leader needs.
@@ -77,6 +82,8 @@ struct StallDetectorState {
     /// The host is at best unsure before this time.
     sure_from: MonotonicTime,
     is_draining: bool,
+    /// How many checks of new connections have failed in a row.
+    failed_connection_checks: u32,
 }
 
 impl StallDetector {
@@ -90,6 +97,23 @@ impl StallDetector {
         if now.since(std::mem::replace(last, now)) >= plus_round_trips(UNSURE_AFTER) {
             state.sure_from = now.plus(PROBATION);
         }
+    }
+
+    /// Records whether this host could make a new connection to another one, and accept one from there.
+    pub fn record_connection_check(&self, has_passed: bool) {
+        let failed = &mut self.0.lock().failed_connection_checks;
+        *failed = if has_passed { 0 } else { failed.saturating_add(1) };
+    }
+
+    /// Whether the host is unfit because its new connections fail. Such a host still serves the connections that it has, so this is no
+    /// [`Self::stall_reason`], and the process stays ready.
+    pub fn new_connections_fail(&self) -> bool {
+        self.0.lock().failed_connection_checks >= FAILED_CONNECTION_CHECKS_MAX
+    }
+
+    /// Whether the host is unfit because of a fault. A host that is only draining is not.
+    pub(crate) fn is_faulty(&self, now: MonotonicTime) -> bool {
+        self.stalled(now).is_some() || self.new_connections_fail()
     }
 
     /// Makes the host unfit for good.
@@ -126,13 +150,14 @@ impl StallDetector {
     }
 
     pub fn fitness(&self, now: MonotonicTime) -> Fitness {
-        let is_stalled = self.stalled(now).is_some();
-        sabotage!(V1, let is_stalled = false);
-        if is_stalled || self.is_draining() {
+        let is_faulty = self.is_faulty(now);
+        sabotage!(V1, let is_faulty = false);
+        if is_faulty || self.is_draining() {
             return Fitness::Unfit;
         }
         let state = self.0.lock();
         let is_unsure = now < state.sure_from
+            || state.failed_connection_checks > 0
             || state.last_progress.iter().any(|(_, last, _)| now.since(*last) >= plus_round_trips(UNSURE_AFTER));
         if is_unsure { Fitness::Unsure } else { Fitness::Fit }
     }
@@ -170,6 +195,19 @@ mod tests {
         changes.dedup_by_key(|(_, fitness)| *fitness);
         let (fit, unsure) = (Fitness::Fit, Fitness::Unsure);
         assert_eq!(changes, [(0, fit), (1_400, unsure), (3_000, Fitness::Unfit), (5_000, unsure), (6_500, fit)]);
+    }
+
+    #[test]
+    fn host_whose_new_connections_keep_failing_is_unfit_but_ready() {
+        let stall_detector = StallDetector::default();
+        let checked = |has_passed| {
+            stall_detector.record_connection_check(has_passed);
+            assert_eq!(stall_detector.stall_reason(at(0)), None);
+            stall_detector.fitness(at(0))
+        };
+        let (fit, unsure, unfit) = (Fitness::Fit, Fitness::Unsure, Fitness::Unfit);
+        let fitness = [false, false, true, false, false, false, false, true].map(checked);
+        assert_eq!(fitness, [unsure, unsure, fit, unsure, unsure, unfit, unfit, fit]);
     }
 
     #[test]

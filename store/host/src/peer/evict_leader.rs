@@ -43,8 +43,8 @@ impl RaftPeer {
         match env.support.fitness_of(target.store_id, now) {
             // A host that has shared no region with this one until just now has had no reason to say anything.
             None if env.support.accepted_incarnation(target.store_id) != 0 => Err(UNRESPONSIVE_TARGET.to_owned()),
-            Some(Fitness::Unfit) if env.support.stall_detector().stalled(now).is_none() => {
-                Err("the target cannot finish requests, or is shutting down; see its /readyz, and try again when it has recovered"
+            Some(Fitness::Unfit) if !env.support.stall_detector().is_faulty(now) => {
+                Err("the target cannot finish requests, or is shutting down; see its /readyz and its log, and try again when it has recovered"
                     .to_owned())
             }
             _ => Ok(()),

@@ -37,11 +37,11 @@ impl RaftWorker {
         }
     }
 
-    /// Whether this host is unfit because a part has stalled, and another one is fit.
+    /// Whether this host is unfit because of a fault, and another one is fit.
     fn can_evict_leaders(&self, now: MonotonicTime) -> bool {
         let support = &self.core.env.support;
         support.stall_detector().fitness(now) == Fitness::Unfit
-            && support.stall_detector().stalled(now).is_some()
+            && support.stall_detector().is_faulty(now)
             && self.support_statuses.iter().any(|other| support.fitness_of(other.host, now) == Some(Fitness::Fit))
     }
 }

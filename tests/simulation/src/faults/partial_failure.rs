@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{FaultContext, SimFaultInjector};
+use super::{ActiveFault, FaultContext, SimFaultInjector};
 use crate::machine::DiskHang;
-use crate::net::{ComputerId, NetPath};
+use crate::net::{self, ComputerId, NetPath};
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
 
 /// What a server that leads regions suffers from.
@@ -21,12 +21,21 @@ pub enum PartialFailure {
     /// It reaches placement, but no other store.
     NoStores,
     Frozen,
+    /// Its store keeps its open connections, but accepts no new ones, as with an expired certificate.
+    NoNewConnections,
 }
 
 impl PartialFailure {
     /// All of them.
-    pub const ALL: [Self; 6] =
-        [Self::BrokenLink, Self::HangingDisk, Self::StuckRows, Self::NoPlacement, Self::NoStores, Self::Frozen];
+    pub const ALL: [Self; 7] = [
+        Self::BrokenLink,
+        Self::HangingDisk,
+        Self::StuckRows,
+        Self::NoPlacement,
+        Self::NoStores,
+        Self::Frozen,
+        Self::NoNewConnections,
+    ];
     /// When one begins, counted from the cluster's first response.
     pub const FROM: Duration = Duration::from_secs(3);
     /// How long it lasts.
@@ -53,6 +62,11 @@ impl SimFaultInjector {
             PartialFailure::HangingDisk => vec![on.hang_disk(server, DiskHang::All)],
             PartialFailure::StuckRows => vec![on.hang_disk(server, DiskHang::Rows)],
             PartialFailure::Frozen => vec![on.freeze(server)],
+            PartialFailure::NoNewConnections => {
+                on.disturb(server, server);
+                net::set_refusing(server, STORE_PORT, true);
+                vec![ActiveFault::Refusing(server)]
+            }
         };
         tracing::info!(server, ?handicap, "a handicap begins");
         self.outage_ends = on.computers.elapsed() + PartialFailure::LENGTH;

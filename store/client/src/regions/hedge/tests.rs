@@ -9,10 +9,11 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse, RangeRequest};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::region_store_server::{RegionStore, RegionStoreServer};
 use braid_proto::pb::{
-    Busy, ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, FrontierRequest,
-    FrontierResponse, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, ReadRequest, Refusal,
-    Region, RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest,
-    SplitRegionResponse, Store, TaggedRequest, TaggedResponse, TransferLeaderRequest, TransferLeaderResponse,
+    Busy, ChangePeersRequest, ChangePeersResponse, CheckConnectionRequest, CheckConnectionResponse,
+    CreateRegionsRequest, CreateRegionsResponse, FrontierRequest, FrontierResponse, LockRequest, MergeRegionRequest,
+    MergeRegionResponse, NotLeader, Peer, ReadRequest, Refusal, Region, RegionEpoch, RegionRequest, RegionResponse,
+    RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse, Store, TaggedRequest, TaggedResponse,
+    TransferLeaderRequest, TransferLeaderResponse,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use futures::StreamExt as _;
@@ -96,6 +97,13 @@ impl RegionStore for PausedStore {
     }
 
     async fn merge_region(&self, _: Request<MergeRegionRequest>) -> Result<Response<MergeRegionResponse>, Status> {
+        unreachable!("not used here")
+    }
+
+    async fn check_connection(
+        &self,
+        _: Request<CheckConnectionRequest>,
+    ) -> Result<Response<CheckConnectionResponse>, Status> {
         unreachable!("not used here")
     }
 
