@@ -192,3 +192,41 @@ async fn follower_reads_miss_nothing() {
         reader.await.expect("no panic");
     }
 }
+
+/// A follower takes no bound of its own. So its leader, whose bound shows the change, must check the readers' permissions (rule A2).
+#[tokio::test(start_paused = true)]
+async fn follower_read_on_outdated_permissions_is_not_served() {
+    let cluster = two_regions().await;
+    put(&cluster, 1, "a", "secret").await;
+    let range = RangeRequest { key: text("a"), ..RangeRequest::default() };
+    // Whether the replica on `store` serves the read itself. It first pauses for a while after a write, or after a failed confirmation.
+    let is_served = async |store: u64, auth_version: u64| {
+        let (local, deadline) = (cluster.store(store).local(), Instant::now() + DEADLINE);
+        loop {
+            if let Some(response) = local.follower_read(RegionId(1), HALVES, &range, DEADLINE, Some(auth_version)) {
+                return matches!(response.await.result, Some(region_response::Result::Range(_)));
+            }
+            assert!(Instant::now() < deadline, "store {store} leaves all reads to its leader");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let wait_until_served = async |auth_version: u64| {
+        let (mut followers, deadline) = (Vec::new(), Instant::now() + DEADLINE);
+        for store in (1..=3).cycle() {
+            if !followers.contains(&store) && is_served(store, auth_version).await {
+                followers.push(store);
+            }
+            if followers.len() == 2 {
+                break;
+            }
+            assert!(Instant::now() < deadline, "only {followers:?} serve version {auth_version}");
+        }
+        followers
+    };
+    let followers = wait_until_served(0).await;
+    cluster.site.set_auth_version(1);
+    for store in followers {
+        assert!(!is_served(store, 0).await, "store {store} has served a read on outdated permissions");
+    }
+    wait_until_served(1).await;
+}

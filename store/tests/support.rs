@@ -1,7 +1,7 @@
 //! Opens stores in this process, with real raft, RocksDB and fsync, and without placement.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry};
 use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
@@ -22,8 +22,11 @@ pub const CLUSTER: ClusterId = ClusterId(77);
 /// No put is rejected for lack of space.
 pub const UNLIMITED: SpaceLimits = SpaceLimits { quota_bytes: 0, free_bytes_min: 0 };
 
-/// A sequencer that always leads.
-struct Counter(AtomicI64);
+/// A sequencer that always leads. It reports its version of users and roles, but rejects no request for it.
+struct Counter {
+    next_revision: AtomicI64,
+    auth_version: AtomicU64,
+}
 
 impl InProcessSequencer for Counter {
     fn assign_revisions(&self, request: &NumberRequest) -> BoxFuture<NumberResponse> {
@@ -33,8 +36,9 @@ impl InProcessSequencer for Counter {
 
 impl Counter {
     fn respond(&self, request: &NumberRequest) -> NumberResponse {
-        let base = self.0.fetch_add(i64::from(request.count), Ordering::SeqCst);
-        NumberResponse { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
+        let base = self.next_revision.fetch_add(i64::from(request.count), Ordering::SeqCst);
+        let auth_version = self.auth_version.load(Ordering::SeqCst);
+        NumberResponse { seq: request.seq, epoch: 1, base, count: request.count, auth_version, ..Default::default() }
     }
 }
 
@@ -42,7 +46,7 @@ impl Counter {
 pub struct SharedTestEnv {
     /// Delivers their raft messages.
     pub registry: LocalRegistry,
-    sequencer: Arc<dyn InProcessSequencer>,
+    sequencer: Arc<Counter>,
     space: SpaceLimits,
 }
 
@@ -50,14 +54,20 @@ impl SharedTestEnv {
     /// For stores with these limits.
     pub fn new(space: SpaceLimits) -> Self {
         braid_test_clock::simulate_if_paused();
-        Self { registry: LocalRegistry::default(), sequencer: Arc::new(Counter(AtomicI64::new(1))), space }
+        let sequencer = Arc::new(Counter { next_revision: AtomicI64::new(1), auth_version: AtomicU64::new(0) });
+        Self { registry: LocalRegistry::default(), sequencer, space }
+    }
+
+    /// Changes the version of users and roles at the sequencer. A store hears of it only with its next revision.
+    pub fn set_auth_version(&self, version: u64) {
+        self.sequencer.auth_version.store(version, Ordering::SeqCst);
     }
 
     /// Opens store `id` in `dir`. Also returns the client through which it reaches the regions of others.
     pub async fn open(&self, id: u64, dir: &TempDir) -> (Store, Arc<RegionClient>) {
         let (transport, addresses) = transport(&self.registry);
         let placement = nobody();
-        let sequencer = Some(Arc::clone(&self.sequencer));
+        let sequencer = Some(Arc::clone(&self.sequencer) as Arc<dyn InProcessSequencer>);
         let numbers =
             RevisionClient::start(RevisionClientConfig::new(id, CLUSTER.0), Arc::clone(&placement), sequencer);
         let way = RegionClient::connect(CLUSTER, Arc::clone(&placement));

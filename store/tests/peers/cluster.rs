@@ -36,7 +36,7 @@ pub struct Cluster {
     /// How each store reaches the regions of the others.
     ways: BTreeMap<u64, Arc<RegionClient>>,
     dirs: Vec<TempDir>,
-    site: SharedTestEnv,
+    pub site: SharedTestEnv,
 }
 
 impl Drop for Cluster {

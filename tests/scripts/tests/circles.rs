@@ -32,6 +32,28 @@ fn no_circle_has_more_than_five_modules() {
 }
 
 #[test]
+fn no_dependency_points_upwards_between_top_level_directories() {
+    const FROM_BOTTOM: [&str; 6] = ["proto", "store", "placement", "proxy", "src", "loadtest"];
+    let workspace = Path::new(&std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../..");
+    let manifest = fs::read_to_string(workspace.join("Cargo.toml")).unwrap();
+    // The crates outside `tests/`, from lines such as `braid-host = { path = "store/host" }`.
+    let crates = manifest.lines().filter_map(|line| {
+        let (name, rest) = line.split_once(" = { path = \"")?;
+        let path = rest.split('"').next()?;
+        Some((name, path, FROM_BOTTOM.iter().position(|top| path.split('/').next() == Some(top))?))
+    });
+    let crates: Vec<(&str, &str, usize)> = crates.collect();
+    assert!(crates.len() > 20, "only {crates:?} were found");
+    for (_, path, level) in &crates {
+        let own = fs::read_to_string(workspace.join(path).join("Cargo.toml")).unwrap();
+        for (name, above, _) in crates.iter().filter(|(_, _, other)| other > level) {
+            let is_used = own.lines().any(|line| line.split(['.', ' ']).next() == Some(name));
+            assert!(!is_used, "{path} depends on {above}: move what they share into a lower directory");
+        }
+    }
+}
+
+#[test]
 fn circles_are_found_through_groups_folders_and_exports() {
     let files = [
         ("lib.rs", "mod a;\nmod b;\nmod c;\nmod d;\npub use c::{One, Other};"),
