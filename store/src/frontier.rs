@@ -60,7 +60,7 @@ const NEWEST_TIMEOUT: Duration = Duration::from_millis(100);
 /// What a replica knows of its region's frontier, from the leader or as the leader.
 #[derive(Default)]
 pub struct ReplicaFrontier {
-    /// Everything up to here is applied, and nothing at or below it will come any more, except in a restore. Never decreases.
+    /// The revision up to which all writes are applied here, and no more will come, except in a restore. Inclusive; never decreases.
     confirmed: AtomicI64,
     query: Mutex<LeaderQuery>,
     /// Notified when one of the two has changed.
@@ -192,7 +192,7 @@ async fn run_query(region: Arc<RegionPeer>) {
 
 /// What a leader says about a revision.
 enum LeaderReply {
-    /// The frontier covers it.
+    /// The leader's frontier covers the revision.
     Confirmed(FrontierResponse),
     /// The leader is there, but cannot confirm that yet.
     NotYet,

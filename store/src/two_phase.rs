@@ -80,7 +80,7 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
 pub struct TxnStatusQuery {
     pub token: LockToken,
     pub txn: TxnId,
-    /// A key in the region that has its record.
+    /// A key in the primary's region, which has the transaction's record.
     pub primary: Bytes,
     /// The revision of a read that waits for the answer; 0: there is none.
     pub read_at: i64,

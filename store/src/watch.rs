@@ -62,7 +62,7 @@ pub struct WatchPublisher {
     sequencer: Arc<RevisionClient>,
     budget: MemoryBudget,
     regions: OnceLock<Weak<RegionRegistry>>,
-    /// By id, so that proxies are served in the order in which they connected.
+    /// The feeds by id, so that proxies are served in the order in which they connected.
     feeds: Mutex<BTreeMap<u64, Arc<ProxyFeed>>>,
     next: AtomicU64,
     flush_requested: Notify,
@@ -108,7 +108,7 @@ impl WatchPublisher {
         })
     }
 
-    /// Sets the regions whose events it sends.
+    /// Sets the regions whose events the publisher sends.
     pub fn attach_regions(&self, regions: &Arc<RegionRegistry>) {
         _ = self.regions.set(Arc::downgrade(regions));
     }
@@ -175,7 +175,7 @@ impl WatchPublisher {
     }
 }
 
-/// One connected proxy, in this or another process. The connection ends when all clones are dropped.
+/// The handle of the feed to one connected proxy, in this or another process. The connection ends when all clones are dropped.
 #[derive(Clone)]
 pub struct FeedHandle {
     connection: Arc<FeedConnection>,

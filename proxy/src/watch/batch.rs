@@ -117,7 +117,8 @@ impl EventBatch {
         shown.ends[from..].partition_point(|(end, _)| *end <= limit).max(1)
     }
 
-    /// Encodes the events for `view`, unless that has happened. They are counted in `budget` until no response has a part of them.
+    /// Encodes the events for `view`, unless they are encoded already. The encoded events are charged to `budget` until no response refers
+    /// to them.
     pub fn prepare(&self, view: EventFilter, budget: &MemoryBudget) {
         self.views[view.index()].get_or_init(|| {
             let FilteredBatch { bytes, ends } = self.show(view);
@@ -170,7 +171,7 @@ pub(super) fn decode(fields: &mut impl Buf) -> Event {
 /// Encoded events, each as a field of a `WatchResponse`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EncodedWatchEvents {
-    /// The fields.
+    /// The events, each encoded as a field of a `WatchResponse`.
     pub bytes: Bytes,
     pub events: usize,
 }

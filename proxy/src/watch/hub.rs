@@ -42,7 +42,7 @@ use crate::auth::Auth;
 
 /// Pieces that are placed in parallel; the others wait in a queue. After the loss of a store, most only need a lookup in the route table.
 const PLACING_MAX: usize = 1_024;
-/// From this attempt on, pieces have a separate queue, so that those of a lost region do not delay others.
+/// The number of attempts after which a piece is placed from a separate queue, so that the pieces of a lost region do not delay others.
 const PATIENT: u32 = 3;
 /// How long an attempt to place a piece may wait for placement.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ const PART: Duration = Duration::from_millis(5);
 
 /// Provides the events for the watches of one [shard](super::shards).
 pub struct WatchHub {
-    /// For the tasks that it starts.
+    /// A reference to the hub itself, for the tasks that the hub starts.
     this: Weak<WatchHub>,
     regions: Arc<RegionClient>,
     sequencer: Arc<RevisionClient>,
@@ -63,8 +63,8 @@ pub struct WatchHub {
     inbox: FeedInbox,
     /// Notified when a deferred nudge is due before [`WatchHubState::nudge_at`].
     earlier_nudge: Notify,
-    /// Its size is limited by what exists: each piece is in it at most once under its current id, and each subscription once for each time
-    /// when its receiver was full.
+    /// The jobs of the task that places pieces. The queue needs no limit: each piece is queued at most once under its current id, and each
+    /// subscription once for each time that its receiver was full.
     jobs: mpsc::UnboundedSender<PlacerJob>,
     stop: watch::Sender<bool>,
     gauges: HubGauges,
@@ -73,9 +73,9 @@ pub struct WatchHub {
 
 struct WatchHubState {
     merge: EventMerger,
-    /// For the events in it.
+    /// The memory charge for the events that the merger holds.
     charge: MemoryCharge,
-    /// This hub's part of the gauges.
+    /// The counts that this hub has last added to the gauges.
     reported: MergerCounts,
     /// Whether a task is delivering delayed events.
     hands_over: bool,

@@ -58,7 +58,7 @@ use super::{EventReceiver, SubscriptionId, SubscriptionSpec};
 pub struct MergerLimits {
     /// Waiting events in one group.
     pub group_events: usize,
-    /// The same in bytes.
+    /// The most bytes of waiting events in one group.
     pub group_bytes: usize,
     /// Waiting bytes in all groups.
     pub total_bytes: usize,
@@ -66,7 +66,7 @@ pub struct MergerLimits {
     pub memory_bytes: usize,
     /// Events that a group stores for members that are behind.
     pub backlog_events: usize,
-    /// The same in bytes.
+    /// The most bytes that a group stores for members that are behind.
     pub backlog_bytes: usize,
     /// Bytes that all groups store for members that are behind.
     pub backlogs_bytes: usize,
@@ -88,7 +88,7 @@ impl Default for MergerLimits {
 }
 
 impl MergerLimits {
-    /// Those of a process whose budget has this size.
+    /// The limits for a process whose memory budget has `budget` bytes.
     pub fn within(budget: usize) -> Self {
         Self {
             group_events: 200_000,
@@ -115,23 +115,23 @@ pub enum MergerEffect {
     Place {
         piece: u64,
         range: KeyRange,
-        /// How many attempts to follow it have failed in a row.
+        /// How many attempts to follow the piece have failed in a row.
         attempt: u32,
-        /// Why it is no longer followed.
+        /// Why the piece is no longer followed.
         trouble: RelocateReason,
     },
-    /// Send this order.
+    /// Send `store` this order to follow a piece.
     Follow { store: StoreId, order: Follow },
-    /// Send this order.
+    /// Tell `store` to end a follow.
     Unfollow {
         store: StoreId,
-        /// The follow.
+        /// The id of the follow.
         id: u64,
     },
-    /// Ask for a frontier.
+    /// Nudge `store` for a frontier.
     RequestFrontier {
         store: StoreId,
-        /// It has to reach this revision.
+        /// The revision that the store's frontier has to reach.
         revision: i64,
     },
     /// A wait has ended: this subscription has received everything up to this revision.
@@ -150,7 +150,7 @@ pub enum MergerEffect {
 /// Why a piece has to be placed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RelocateReason {
-    /// It is new, or continues after a pause.
+    /// The piece is new, or continues after a pause.
     None,
     Rejected(StoreId, Refusal),
     /// The connection to the store has ended, or could not be made.
@@ -163,7 +163,7 @@ pub struct PieceRoute {
     pub range: KeyRange,
     pub region: RegionId,
     pub epoch: RegionEpoch,
-    /// The store that most likely leads it.
+    /// The store that most likely leads the region.
     pub store: StoreId,
 }
 
@@ -171,7 +171,7 @@ pub struct PieceRoute {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MergerCounts {
     pub groups: usize,
-    /// Subscriptions.
+    /// The number of subscriptions.
     pub watches: usize,
     pub waiting_events: usize,
     /// How often a piece was followed again, except after a pause.
@@ -215,7 +215,7 @@ struct ParkedSubscription {
     prev_kv: bool,
     member: GroupSubscriber,
     waits: Vec<i64>,
-    /// It has ended, because history starts at this revision. Its receiver has not been told yet.
+    /// Set if the subscription has ended because history starts at this revision, and its receiver has not been told yet.
     compacted: Option<i64>,
 }
 
@@ -279,7 +279,7 @@ impl EventMerger {
         }
     }
 
-    /// The memory of the events that it holds.
+    /// The memory of the events that the merger holds.
     pub fn bytes(&self) -> usize {
         self.totals.waiting_memory() + self.totals.backlogs_bytes
     }

@@ -19,7 +19,6 @@ use braid_common::budget::MemoryBudget;
 use braid_proto::admin::HELD_HISTORY;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, WatchRequest};
-use braid_proto::pb::ClientBound;
 use braid_store_client::read_revision::ReadBound;
 use braid_tls::CommonName;
 use futures::StreamExt;
@@ -43,11 +42,11 @@ use crate::capabilities::GZIP;
 use crate::config::ProxyConfig;
 use crate::context::ProxyContext;
 use crate::heartbeat::closure::Closure;
-use crate::in_flight::{ClientInFlight, InFlightLimit, WATCH_BYTES, too_many};
+use crate::in_flight::ClientInFlight;
 use body::{WatchBodies, WatchBody};
 use stream::{WatchStream, WatchStreamGauges};
 
-/// The only method.
+/// The path of the Watch service's only method.
 const PATH: &str = "/etcdserverpb.Watch/Watch";
 /// Maximum number of responses with events waiting for a client, as in etcd.
 const RESPONSES_MAX: usize = 128;
@@ -68,7 +67,7 @@ pub trait WatchCluster: Send + Sync + 'static {
     /// Whether the cluster has a leader, as far as known.
     fn has_leader(&self) -> bool;
 
-    /// The same, but queries placement if there seems to be none.
+    /// Whether the cluster has a leader. Queries placement if no leader is known.
     fn find_leader(&self) -> BoxFuture<'static, bool>;
 
     /// What a client with these headers, and with this name in its certificate, may see. `None` means everything.
@@ -85,7 +84,7 @@ pub trait WatchCluster: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Resolves when it stops serving them, with the error for the client.
+    /// Resolves when the cluster stops serving watches, with the error for the client.
     fn closed(&self, _is_backup: bool) -> BoxFuture<'static, Status> {
         Box::pin(std::future::pending())
     }
@@ -127,7 +126,6 @@ struct WatchServiceContext {
     source: Arc<dyn EventSource>,
     cluster: Arc<dyn WatchCluster>,
     settings: WatchStreamConfig,
-    resting: Arc<InFlightLimit>,
     stopped: watch::Receiver<bool>,
     names: Arc<AtomicU64>,
     gauges: WatchStreamGauges,
@@ -136,13 +134,11 @@ struct WatchServiceContext {
 }
 
 impl WatchService {
-    /// A service with events from `source`. Each stream counts in `resting` while it exists, and ends when `stopped` becomes true. Must
-    /// be called inside a tokio runtime.
+    /// A service with events from `source`. Its streams end when `stopped` becomes true. Must be called inside a tokio runtime.
     pub fn new(
         source: Arc<dyn EventSource>,
         outside: Arc<dyn WatchCluster>,
         settings: WatchStreamConfig,
-        resting: Arc<InFlightLimit>,
         budget: MemoryBudget,
         stopped: watch::Receiver<bool>,
     ) -> Self {
@@ -150,13 +146,11 @@ impl WatchService {
         let gauges = WatchStreamGauges::default();
         stream_metrics::register();
         let streams = WatchBodies::start(budget.clone());
-        let memory =
-            SessionResources { watches: InFlightLimit::new(budget.limit() / WATCH_BYTES), budget, client: None };
+        let memory = SessionResources { budget, client: None };
         Self(Arc::new(WatchServiceContext {
             source,
             cluster: outside,
             settings,
-            resting,
             stopped,
             names,
             gauges,
@@ -170,14 +164,7 @@ impl WatchService {
         let outside = Arc::new(ProxyWatchCluster(Arc::clone(context)));
         let (starts, stop) = (Arc::clone(&context.watch_starts), stopped.clone());
         tokio::spawn(async move { starts.run(stop).await });
-        Self::new(
-            source,
-            outside,
-            WatchStreamConfig::of(&context.config),
-            Arc::clone(&context.resting),
-            context.budget().clone(),
-            stopped,
-        )
+        Self::new(source, outside, WatchStreamConfig::of(&context.config), context.budget().clone(), stopped)
     }
 
     async fn open(self, request: tonic::Request<Streaming<WatchRequest>>) -> Result<WatchStream, Status> {
@@ -189,13 +176,12 @@ impl WatchService {
         let reads_held_history = request.metadata().contains_key(HELD_HISTORY);
         parts.cluster.may_watch(reads_held_history).await?;
         let viewer = parts.cluster.authorizer(request.metadata().as_ref(), request.extensions().get()).await?;
-        let ticket = parts.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let (metadata, extensions, requests) = request.into_parts();
         let client = extensions.get::<Arc<ClientInFlight>>().cloned();
         if reads_held_history {
             parts.cluster.require_root(tonic::Request::from_parts(metadata, extensions, ())).await?;
         }
-        Ok(WatchStream::new(parts, requests.boxed(), viewer, require_leader, reads_held_history, ticket, client))
+        Ok(WatchStream::new(parts, requests.boxed(), viewer, require_leader, reads_held_history, client))
     }
 }
 

@@ -50,7 +50,7 @@ use super::batch::{EventBatch, EventFilter};
 use super::wire::WatchWireResponse;
 use super::{SubscriptionId, SubscriptionSpec};
 use crate::auth::watch_authorizer::WatchAuthorizer;
-use crate::in_flight::{ClientInFlight, InFlightLimit, WatchPermit};
+use crate::in_flight::{ClientInFlight, ClientPermit};
 use outbox::{PILE, REVISIONS_MAX, WatchDelivery, WatchOutbox};
 use progress::{ProgressReportState, SessionProgress};
 
@@ -87,11 +87,9 @@ pub struct SessionLimits {
 /// What a stream shares with others.
 #[derive(Clone, Debug)]
 pub struct SessionResources {
-    /// Counts their events.
+    /// The budget to which the stream's events are charged.
     pub budget: MemoryBudget,
-    /// Counts their watches.
-    pub watches: Arc<InFlightLimit>,
-    /// Its connection, which the client port always provides. Without one, watches are not counted.
+    /// The stream's client connection, which the client port always provides. Without one, watches are not counted.
     pub client: Option<Arc<ClientInFlight>>,
 }
 
@@ -102,7 +100,7 @@ pub enum WaitPurpose {
     Notices,
     /// A report on all watches.
     Report,
-    /// The same, while newer events are held back, so it must not take long.
+    /// A report on all watches, for which newer events are held back, so the wait must be short.
     HeldReport,
 }
 
@@ -118,7 +116,7 @@ pub enum SessionEffect {
     },
     Subscribe(SubscriptionId, SubscriptionSpec),
     Unsubscribe(SubscriptionId),
-    /// There is room again.
+    /// The stream has room again for the events of this subscription.
     Resume(SubscriptionId),
     /// Wait until the subscriptions have reached the revision, but no longer than the purpose allows. The result is passed to
     /// [`WatchSession::reached`].
@@ -142,17 +140,17 @@ struct SessionWatch {
     notify: bool,
     /// Whether there were no events since the last round of notifications.
     idle: bool,
-    /// Whether its events did not fit.
+    /// Whether the watch's events did not fit into the stream's queue.
     stalled: bool,
     /// The watched range; kept only while its start may be in the future.
     ahead: Option<Box<KeyRange>>,
-    _ticket: Option<Box<WatchPermit>>,
+    _ticket: Option<Box<ClientPermit>>,
 }
 
-/// Everything that is waiting for one bound.
+/// The requests of a stream that are waiting for the same bound.
 struct PendingBound {
     number: u64,
-    /// In order of arrival.
+    /// The waiting requests, in order of arrival.
     requests: Vec<RequestUnion>,
     /// Watches that are due for a progress notification.
     due: Vec<SubscriptionId>,
@@ -167,7 +165,7 @@ pub struct WatchSession {
     watches: FxHashMap<SubscriptionId, SessionWatch>,
     /// The watch ids in use. `None`: the watch was ended by a compaction.
     ids: HashMap<i64, Option<SubscriptionId>>,
-    /// The number of those ended by a compaction.
+    /// The number of watches that were ended by a compaction.
     compacted: usize,
     next_id: i64,
     /// Requests for which no bound was requested yet.
@@ -536,9 +534,7 @@ impl WatchSession {
         };
         let user = self.permissions.as_ref().and_then(|permissions| permissions.viewer.name());
         let bytes = range.start.len() + range.end.len();
-        let begin = |memory: &SessionResources| {
-            Some(memory.client.as_ref()?.begin_watch(&memory.watches, bytes, user.as_deref()))
-        };
+        let begin = |memory: &SessionResources| Some(memory.client.as_ref()?.begin_watch(bytes, user.as_deref()));
         let ticket = self.memory.as_ref().and_then(begin);
         if let Some(None) = ticket {
             return self.reject(TOO_MANY, bound.revision);

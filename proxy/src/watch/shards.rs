@@ -27,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All hubs of a proxy.
 pub struct WatchShards {
-    /// At least one.
+    /// The hub of each shard; at least one.
     hubs: Vec<Arc<WatchHub>>,
     /// Divided by subscription id, so that no lock is shared by all. Unused with one hub.
     homes: Vec<ShardIndex>,

@@ -41,15 +41,15 @@ const REST: Duration = Duration::from_secs(1);
 pub enum UpstreamState {
     /// Connecting or connected. Orders are sent in this order.
     Up(mpsc::UnboundedSender<WatchOrder>),
-    /// Nothing is sent until the pause is over.
+    /// The connection has failed. Nothing is sent to the store until the pause before the next attempt is over.
     Down,
 }
 
 /// How to reach a store.
 pub enum UpstreamRoute {
-    /// It is in this process.
+    /// The store is in this process.
     Local(Arc<dyn RegionService>),
-    /// It listens at this address; `None` if the address is unknown.
+    /// The store listens at this address; `None` if the address is unknown.
     Remote(Option<String>, Arc<RelayRoutes>),
 }
 

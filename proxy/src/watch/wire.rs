@@ -25,9 +25,9 @@ pub struct WatchWireResponse {
     pub created: bool,
     /// The watch has ended.
     pub canceled: bool,
-    /// If not 0, it has ended because history starts at this revision.
+    /// If not 0, the watch has ended because history starts at this revision.
     pub compact_revision: i64,
-    /// Why it was rejected or ended; empty after a compaction or a client's cancel request.
+    /// Why the watch was rejected or ended; empty after a compaction or a client's cancel request.
     pub cancel_reason: &'static str,
     /// More events of the same revision follow.
     pub fragment: bool,
@@ -42,7 +42,7 @@ impl WatchWireResponse {
         self.events.len() + self.more.iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// Everything except the events, as a message.
+    /// The response without its events, as a protobuf message.
     pub fn head(&self, header: Option<ResponseHeader>) -> WatchResponse {
         WatchResponse {
             header,
@@ -72,7 +72,7 @@ impl WatchWireResponse {
 #[derive(Debug)]
 pub struct WatchFrame {
     pub header: Option<ResponseHeader>,
-    /// The rest.
+    /// The response without the constant parts of its header.
     pub response: WatchWireResponse,
     /// Size of this response and those that follow immediately; 0 if unknown.
     pub together: usize,

@@ -90,15 +90,15 @@ struct HoldingLock {
 /// What a flush has found out about a region.
 struct CheckedFrontier {
     frontier: Frontier,
-    /// It can be promised everything that is heard until it is marked dirty.
+    /// Whether the region can be promised every revision that is heard, until it is marked dirty.
     quiescent: bool,
-    /// The hosts that later rounds have to include for it.
+    /// The hosts that later rounds have to include to confirm the region's leader.
     supporters: Option<Supporters>,
-    /// Its leader is not confirmed for all that was heard.
+    /// Whether the region's leader is not confirmed for the newest revision that was heard.
     is_unconfirmed: bool,
     /// The peer leads in this term.
     led: Option<(Arc<RegionPeer>, Term)>,
-    /// Its data cannot be read. The peer led in this term.
+    /// Set if the region's data cannot be read, with the term in which the peer led.
     damaged: Option<(Arc<RegionPeer>, Term)>,
 }
 
@@ -161,8 +161,8 @@ pub async fn run(publisher: Arc<WatchPublisher>, mut stop: watch::Receiver<bool>
 }
 
 impl WatchPublisher {
-    /// Everything that an entry of a region did is queued, and the pipeline knows of it; or more was heard. Sends the new frontiers, at
-    /// once if that costs little, so that the queued events leave together with the frontier that covers them.
+    /// Sends new frontiers after the events of an entry were queued and the pipeline has learned of them, or after a newer revision was
+    /// heard. Flushes at once if that costs little, so that the queued events leave together with the frontier that covers them.
     pub fn on_applied(self: &Arc<Self>) {
         match self.flushes.try_lock() {
             Some(mut flushes) if flushes.weight <= PROMPT_WEIGHT_MAX => self.flush(&mut flushes, false),
@@ -170,8 +170,9 @@ impl WatchPublisher {
         }
     }
 
-    /// Writes no longer hold their region's frontier at their floor, because the sequencer has answered. A proxy that waits need not
-    /// wait until they are applied. The task makes the flush, once for all regions that share the answer, and after they have proposed.
+    /// Requests a flush after the sequencer has responded, because those writes no longer hold their region's frontier at their floor. So a
+    /// waiting proxy need not wait until they are applied. The flush task runs once for all regions that share the response, after they
+    /// have proposed.
     pub fn on_revisions(&self) {
         if self.feeds.lock().values().any(|feed| feed.pending_frontiers.any()) {
             self.request_flush();

@@ -29,10 +29,10 @@ use crate::region::RegionPeer;
 use braid_world::world;
 
 enum CatchUpStep {
-    /// All of it is queued.
+    /// All past events of the follow are queued.
     Done,
     More,
-    /// The limit is reached.
+    /// The follow's page is full.
     Limited {
         next_revision: i64,
     },
@@ -52,9 +52,9 @@ struct CatchUpScan {
 
 #[derive(Default)]
 struct CatchUpProgress {
-    /// Everything up to here is queued.
+    /// The position up to which the past events are queued.
     cursor: EventCursor,
-    /// What was found behind it.
+    /// The changes that were already found beyond the cursor.
     ahead: ChangeReadAhead,
     quota: HistoryQuota,
 }
@@ -89,11 +89,11 @@ pub async fn run(
 
 /// When the next page is read.
 enum NextPage {
-    /// After others have had their turn.
+    /// The next page is read after other follows have had their turn.
     Later,
     /// At once, because something is waiting in memory: new events, or the changes of the next page.
     Now,
-    /// Never: there is none.
+    /// There is no next page.
     Never,
 }
 
@@ -135,7 +135,7 @@ async fn page_by_page<P: Send + 'static>(
     }
 }
 
-/// Goes live at once if nothing has happened above `after`. Returns false if the past has to be read.
+/// Makes the follow live at once if its region has no event above `after`. Returns false if past events have to be read.
 pub fn try_go_live(region: &RegionPeer, subscription: &Arc<RangeSubscription>) -> bool {
     let mut live = region.subscriptions().lock();
     if region.data().max_applied() > subscription.after {
@@ -153,7 +153,7 @@ pub fn try_go_live(region: &RegionPeer, subscription: &Arc<RangeSubscription>) -
 }
 
 impl CatchUpScan {
-    /// Queues the next part of it.
+    /// Queues the next page of the follow's past events.
     fn read_on(&mut self) -> NextPage {
         match self.next_page() {
             Ok(CatchUpStep::Limited { next_revision }) => self.end_at_limit(next_revision),

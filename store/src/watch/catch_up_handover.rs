@@ -24,20 +24,20 @@ const WAITING_BYTES_MAX: usize = 16 << 20;
 pub struct CatchUpHandover<E> {
     /// Locked while anything is queued for the follow.
     phase: Mutex<SubscriptionPhase<E>>,
-    /// Everything up to here has been queued. Inclusive; only increases. `i64::MAX` once the follow is live: then it is as far as its
-    /// region.
+    /// The revision up to which the follow's events are queued. Inclusive; only increases. `i64::MAX` once the follow is live, and so is as
+    /// far as its region.
     queued: AtomicI64,
 }
 
 enum SubscriptionPhase<E> {
-    /// It is reading its past, and will find there what happens meanwhile.
+    /// The follow is reading its past events from disk, and will also find there the events that are applied meanwhile.
     Past,
-    /// It is reading the rest of its past. What has happened since waits here, in the order of the log.
+    /// The follow is reading its last past events. Newer events wait here, in the order of the log.
     Joining {
         waiting: Vec<E>,
         bytes: usize,
     },
-    /// It is sent new events.
+    /// The follow is sent new events as they are applied.
     Live,
     Over,
 }
@@ -45,11 +45,11 @@ enum SubscriptionPhase<E> {
 /// What to do with new events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventAction {
-    /// The follow is live: queue them now.
+    /// The follow is live: queue the events now.
     Now,
-    /// Nothing. They are kept until the past is read, will be found there, or are not wanted any more.
+    /// Nothing is to be done: the events are kept until the past is read, will be found on disk, or are no longer wanted.
     Settled,
-    /// There is no room to keep them.
+    /// There is no room to keep the events until the past is read.
     NoRoom,
 }
 
@@ -59,12 +59,13 @@ impl<E> CatchUpHandover<E> {
         Self { phase: Mutex::new(SubscriptionPhase::Past), queued: AtomicI64::new(after) }
     }
 
-    /// Everything up to here has been queued, if its region is this far.
+    /// The revision up to which the follow's events are queued, provided that its region has reached that revision.
     pub fn queued(&self) -> i64 {
         self.queued.load(Ordering::SeqCst)
     }
 
-    /// Everything up to `revision` in some snapshot is queued. `frontier`: nothing that was applied after the snapshot is at or below it.
+    /// Records that the events up to `revision` in an engine snapshot are queued. No event that was applied after that snapshot is at or
+    /// below `frontier`.
     pub fn read(&self, revision: i64, frontier: i64) {
         self.queued.fetch_max(revision.min(frontier), Ordering::SeqCst);
     }
@@ -89,7 +90,8 @@ impl<E> CatchUpHandover<E> {
         true
     }
 
-    /// The past is queued. Queues what has happened since by calling `tell`, and the follow is live, unless it has ended.
+    /// Makes the follow live once its past events are queued, unless it has ended. First queues the events that were kept meanwhile, by
+    /// calling `tell`.
     pub fn go_live(&self, tell: impl FnMut(E)) {
         let mut phase = self.phase.lock();
         let SubscriptionPhase::Joining { waiting, .. } = &mut *phase else { return };
@@ -98,7 +100,7 @@ impl<E> CatchUpHandover<E> {
         self.queued.store(i64::MAX, Ordering::SeqCst);
     }
 
-    /// Something has happened. If it has to be kept, `event` creates the events and returns their size.
+    /// Decides what to do with new events. If they have to be kept, `event` creates them and returns their size.
     pub fn on_event(&self, event: impl FnOnce() -> (E, usize)) -> EventAction {
         match &mut *self.phase.lock() {
             SubscriptionPhase::Live => EventAction::Now,

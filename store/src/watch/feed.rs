@@ -49,27 +49,27 @@ fn messages_max() -> usize {
     4 * past_messages_max().max(page_changes())
 }
 
-/// One connected proxy.
+/// The stream of events and frontiers to one connected proxy.
 pub struct ProxyFeed {
-    /// Identifies it in this process.
+    /// Identifies the feed in this process.
     pub id: u64,
     pub subscriptions: Mutex<FeedSubscriptions>,
     /// Permits to read the past.
     pub catch_ups: Semaphore,
-    /// The same for follows that are nearly up to date, so that they wait for no others.
+    /// Permits to read the past, for follows that are nearly up to date, so that those do not wait behind long catch-ups.
     pub short_catch_ups: Semaphore,
     queue: Mutex<FeedQueue>,
     budget: MemoryBudget,
     filled: Notify,
     room: Notify,
-    /// Frontiers that it is waiting for.
+    /// The frontiers that the proxy is waiting for.
     pub pending_frontiers: PendingFrontiers,
 }
 
 #[derive(Default)]
 struct FeedQueue {
     messages: VecDeque<(FeedMessage, usize)>,
-    /// How many of them can be taken. The others wait for a frontier.
+    /// How many of the messages can be sent. The others wait for a frontier.
     ready: usize,
     bytes: usize,
     charge: MemoryCharge,
@@ -91,7 +91,7 @@ pub struct FeedSubscriptions {
     pub by_id: FxHashMap<u64, Arc<RangeSubscription>>,
     /// Regions with follows.
     pub regions: FxHashMap<RegionId, SubscribedRegion>,
-    /// Those that are reading their past.
+    /// The follows that are reading their past events.
     pub catching_up: FxHashMap<u64, Arc<RangeSubscription>>,
     /// The last frontier that was sent.
     pub last_frontier: Option<StoreFrontier>,
@@ -108,21 +108,21 @@ pub struct SubscribedRegion {
 
 /// A range of a region that a proxy follows.
 pub struct RangeSubscription {
-    /// Where its events are sent.
+    /// The feed on which the follow's events are sent.
     pub feed: Arc<ProxyFeed>,
-    /// The proxy's id for it.
+    /// The proxy's id for the follow.
     pub id: u64,
     pub region: Weak<RegionPeer>,
     pub region_id: RegionId,
     /// The term of the region's leader when the follow began.
     pub term: Term,
     pub range: KeyRange,
-    /// Only events above this revision are wanted.
+    /// The follow wants only events above this revision.
     pub after: i64,
     pub prev_kv: bool,
     /// Number of frontiers that the feed had queued before the follow joined. They do not cover it (rule F2).
     pub since: AtomicU64,
-    /// How far it is.
+    /// How far the follow has caught up.
     pub handover: CatchUpHandover<RegionEvents>,
 }
 
@@ -418,7 +418,7 @@ impl LastFrontier {
 }
 
 impl RangeSubscription {
-    /// One for tests, of a region that is not here.
+    /// A follow for tests, of a region that is not on this store.
     #[cfg(test)]
     pub fn without_region(feed: &Arc<ProxyFeed>, id: u64) -> Arc<Self> {
         Arc::new(Self {
@@ -435,7 +435,7 @@ impl RangeSubscription {
         })
     }
 
-    /// Its name, by which follows are sorted.
+    /// The key that identifies the follow, and by which follows are sorted.
     pub fn key(&self) -> SubscriptionKey {
         (self.feed.id, self.id)
     }
@@ -449,19 +449,20 @@ impl RangeSubscription {
         self.handover.send_past(|| self.feed.push_past(self, events)).is_some()
     }
 
-    /// Ends it with a message to the proxy, if it has not ended yet. The caller removes it from the lists of the region and the feed.
+    /// Ends the follow with a message to the proxy, unless it has ended already. The caller removes the follow from the lists of the region
+    /// and the feed.
     pub fn leave(&self, refusal: Option<Refusal>, compacted: i64) {
         self.handover.end(|| self.feed.push_left(Left { id: self.id, refusal, compacted, next_revision: 0 }));
     }
 
-    /// Ends it because its limit is reached. All events below `next_revision` are queued.
+    /// Ends the follow because its page is full. All events below `next_revision` are queued.
     pub fn end_at_limit(&self, next_revision: i64) {
         self.handover.end(|| self.feed.push_left(Left { id: self.id, next_revision, ..Left::default() }));
         self.end();
         self.feed.forget(self);
     }
 
-    /// Ends it without a message, and removes it from its region's list.
+    /// Ends the follow without a message, and removes it from its region's list.
     pub fn end(&self) {
         self.handover.end(|| {});
         if let Some(region) = self.region.upgrade() {
@@ -469,7 +470,7 @@ impl RangeSubscription {
         }
     }
 
-    /// Ends it with a message to the proxy, and removes it from all lists.
+    /// Ends the follow with a message to the proxy, and removes it from all lists.
     pub fn end_with(&self, refusal: Option<Refusal>, compacted: i64) {
         self.leave(refusal, compacted);
         self.end();

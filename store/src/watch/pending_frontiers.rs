@@ -48,7 +48,7 @@ impl PendingFrontiers {
         }
     }
 
-    /// Nobody is waiting any more, whatever was asked for.
+    /// Forgets all requested frontiers, because the proxy no longer waits for any.
     pub fn clear(&self) {
         self.sent.store(0, Ordering::SeqCst);
         self.requested.store(0, Ordering::SeqCst);

@@ -13,7 +13,7 @@
 use braid_store_core::frontier::Frontier;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-/// See the module's documentation. `R` identifies a region.
+/// The frontiers that the followed regions of a store are promised, and which of those regions are quiescent. `R` identifies a region.
 pub struct PromisedFrontiers<R> {
     dirty: FxHashMap<R, DirtyRegion>,
     quiescent: FxHashSet<R>,
@@ -25,7 +25,7 @@ pub struct PromisedFrontiers<R> {
 
 /// A region that flushes look at.
 struct DirtyRegion {
-    /// The newest frontier that it was promised. What was held back then still counts if the region cannot be looked at.
+    /// The newest frontier that the region was promised. What was held back then still counts if the region cannot be looked at.
     promised: Frontier,
     /// The newest flush over all feeds that had begun when it was marked or looked at.
     since: u64,
@@ -91,8 +91,8 @@ impl<R: Copy + Eq + std::hash::Hash> PromisedFrontiers<R> {
         self.dirty.get(&id).map(|dirty| dirty.promised.clone()).unwrap_or_default()
     }
 
-    /// This flush has looked at a region and promised it `frontier`, which is no lower than before. `quiescent`: it was not marked since,
-    /// and nothing is in flight.
+    /// Records that this flush has looked at a region and promised it `frontier`, which is no lower than before. `quiescent`: the region
+    /// was not marked dirty since, and has nothing in flight.
     pub fn on_checked(&mut self, id: R, frontier: Frontier, quiescent: bool) {
         if quiescent {
             self.dirty.remove(&id);

@@ -45,9 +45,9 @@ pub struct SubscriptionsGuard<'a> {
 struct SubscriptionIndex {
     /// Follows of one key, by that key. The order has no visible effect, and this hasher is safe even if clients choose the keys.
     singles: HashMap<Bytes, Vec<Arc<RangeSubscription>>>,
-    /// The others, by range.
+    /// Follows of more than one key, by range.
     ranges: IntervalTree<Vec<Arc<RangeSubscription>>>,
-    /// How many of them want previous values.
+    /// How many follows want previous values.
     prev_kv: usize,
 }
 
@@ -109,7 +109,7 @@ impl SubscriptionsGuard<'_> {
         Ok(subscription.handover.join().then_some(moment))
     }
 
-    /// The past of `subscription` is queued. Queues what has happened since, and the follow is live.
+    /// Makes `subscription` live once its past events are queued. First queues the events that were applied meanwhile.
     pub fn go_live(&mut self, subscription: &RangeSubscription) {
         subscription.handover.go_live(|events| subscription.feed.push_past(subscription, events));
     }
@@ -264,7 +264,7 @@ fn without_prev_kv(mut shown: RegionEvent) -> RegionEvent {
     shown
 }
 
-/// Ends a follow because its proxy does not take what it is sent. The caller removes it from the lists.
+/// Ends a follow because its proxy does not read its feed. The caller removes the follow from the lists.
 fn fell_behind(subscription: &RangeSubscription) {
     metrics::counter!("braid_watch_overflows_total").increment(1);
     subscription.leave(Some(busy("the proxy fell behind")), 0);

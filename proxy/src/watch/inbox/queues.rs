@@ -16,7 +16,7 @@ use rustc_hash::FxHashMap;
 
 /// What news counts in addition to its encoded size: more than the header of a response to a client.
 const NEWS_BYTES: usize = 128;
-/// One in so many runs is for the store that has waited longest.
+/// One run in this many is taken from the store that has waited longest, instead of the store with the lowest frontier.
 pub const FAIR_RUNS: u64 = 8;
 
 pub struct SizedNews {

@@ -100,7 +100,7 @@ impl EventMerger {
             if is_still_over { self.totals.waiting_bytes + self.totals.waiting_bytes / 4 } else { 0 };
     }
 
-    /// Gives up groups if what they cannot drop takes too much memory.
+    /// Gives up whole groups if the events that they cannot drop take too much memory.
     pub(super) fn shed_groups(&mut self) {
         let most = self.limits.memory_bytes;
         if self.totals.waiting_bytes <= most {

@@ -22,7 +22,7 @@ pub struct LaggingRegions {
 }
 
 struct Lag {
-    /// The first check that found it.
+    /// The time of the first check that found the region lagging.
     since: Duration,
     /// The newest known revision at that time.
     goal: i64,

@@ -63,17 +63,17 @@ impl EventMerger {
 }
 
 impl GroupSubscriber {
-    /// Whether it wants an event of `revision`, but can no longer get it in order.
+    /// Whether the subscriber wants an event of `revision`, but can no longer get that event in order.
     fn is_past(&self, revision: i64) -> bool {
         self.start <= revision && self.counted_on >= revision
     }
 
-    /// The first revision at which it may miss something after a late event of `revision`.
+    /// The first revision at which the subscriber may miss something after a late event of `revision`.
     fn first_doubt(&self, revision: i64) -> i64 {
         self.start.max(revision - UNDER_WAY)
     }
 
-    /// Moves it back so that it gets an event of `revision`. Returns true if that is not possible.
+    /// Moves the subscriber back so that it gets an event of `revision`. Returns true if that is not possible.
     fn go_back(&mut self, revision: i64) -> bool {
         if self.is_past(revision) {
             return true;

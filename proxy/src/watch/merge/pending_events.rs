@@ -91,7 +91,7 @@ impl PendingTxnEvents {
         self.events
     }
 
-    /// Their encoded size, plus [`REVISION_BYTES`].
+    /// The encoded size of the events, plus [`REVISION_BYTES`].
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -16,22 +16,22 @@ const SUMMARY_FROM: usize = 16;
 /// A part of a group's range in one region.
 #[derive(Debug)]
 pub struct WatchedPiece {
-    /// Identifies the current attempt to follow it, also on the stream from its store.
+    /// Identifies the current attempt to follow the piece, also in the feed from its store.
     pub id: u64,
-    /// Its part of the range.
+    /// The piece's part of the watched range.
     pub range: KeyRange,
     /// Inclusive. All events up to here have been received. Does not include the frontier of its store.
     pub frontier: i64,
-    /// How many attempts to follow it have failed in a row.
+    /// How many attempts to follow the piece have failed in a row.
     pub attempt: u32,
-    /// Where it is followed.
+    /// Where the piece is followed.
     pub place: PieceLocation,
-    /// How long no store has been reporting on it.
+    /// How long no store has been reporting on the piece.
     pub silence: UnresponsivePiece,
     /// Inclusive. Set if too many events were waiting: events above it are dropped, and received again when the group has reached it.
     /// `i64::MAX` if nothing is dropped.
     pub cut: i64,
-    /// The limit of its current follow.
+    /// The most bytes of history that the piece's current follow has asked for.
     pub page_bytes: usize,
     /// Whether the current attempt continues after a pause.
     pub is_resumed: bool,
@@ -40,34 +40,34 @@ pub struct WatchedPiece {
 /// The state of a piece that no store is reporting on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnresponsivePiece {
-    /// How many checks in a row have found it so.
+    /// How many checks in a row have found that no store reports on the piece.
     pub checks: u32,
     /// The last known region of the piece.
     pub region: RegionId,
-    /// The last known reason.
+    /// The last known reason why no store reports on the piece.
     pub why: WatchDelayReason,
 }
 
 /// Where a piece is followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PieceLocation {
-    /// Its store is being looked up.
+    /// The store that leads the piece's region is being looked up.
     Nowhere,
-    /// It is ahead of its group, and not followed.
+    /// The piece is ahead of its group, and is not followed.
     Paused {
-        /// It may continue when the group has reached this revision. At most its own frontier.
+        /// The piece may continue when the group has reached this revision, which is at most the piece's own frontier.
         resume_at: i64,
     },
     /// A follow was requested.
     Requested {
         store: StoreId,
-        /// For what it has of this region.
+        /// The region in which the piece is to be followed.
         region: RegionId,
     },
     /// The store is sending events.
     Joined {
         store: StoreId,
-        /// What it has of this region.
+        /// The region in which the piece is followed.
         region: RegionId,
         /// The number of frontiers that the store had sent before. None of them counts (F2).
         since: u64,
@@ -100,7 +100,7 @@ impl PieceLocation {
 }
 
 impl WatchedPiece {
-    /// Whether the last frontier of its store applies to it.
+    /// Whether the last frontier of the piece's store applies to the piece.
     pub fn is_settled(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> bool {
         match self.place {
             PieceLocation::Joined { store, since, .. } => {
@@ -110,13 +110,13 @@ impl WatchedPiece {
         }
     }
 
-    /// Whether its store has reported that it is not catching up.
+    /// Whether the piece's store has reported that the follow is no longer catching up.
     pub fn is_live(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> bool {
         let PieceLocation::Joined { store, since, .. } = self.place else { return false };
         streams.get(&store).is_some_and(|stream| stream.count > since && !stream.late.contains_key(&self.id))
     }
 
-    /// Its frontier, including its store's as far as nothing was dropped.
+    /// The piece's frontier. Its store's frontier counts as far as no events of the piece were dropped.
     pub fn reached(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> i64 {
         let reached = match self.place {
             PieceLocation::Joined { store, region, since } => match streams.get(&store) {
@@ -271,8 +271,8 @@ impl RangePieces {
         least
     }
 
-    /// The same when every piece is settled, so that its store's frontier applies to it. The cost depends on the number of stores and
-    /// lagging regions, not of pieces.
+    /// The lowest frontier of all pieces, if every piece is settled, so that each has the frontier of its store. The cost depends on the
+    /// number of stores and lagging regions, not of pieces.
     fn min_frontier_by_store(&self, streams: &FxHashMap<StoreId, StoreStreamState>, frontier: i64) -> i64 {
         let Some(summary) = &self.summary else { return frontier };
         let mut least = i64::MAX;

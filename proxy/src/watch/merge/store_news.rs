@@ -51,7 +51,7 @@ impl EventMerger {
         }
     }
 
-    /// A store can no longer send what happened before `compacted`.
+    /// Handles a follow that `store` has ended because its history before `compacted` is gone.
     pub fn left_compacted(&mut self, store: StoreId, id: u64, compacted: i64) {
         // Delivers what is possible before deciding which subscriptions lack something.
         if let Some((name, _)) = self.find(id) {

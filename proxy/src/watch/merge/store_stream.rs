@@ -7,11 +7,11 @@ use rustc_hash::{FxHashMap, FxHashSet};
 /// The state of the stream from one store, as far as frontiers are concerned.
 #[derive(Debug, Default)]
 pub struct StoreStreamState {
-    /// Number of frontiers received since it was opened.
+    /// The number of frontiers received since the stream was opened.
     pub count: u64,
     /// The last frontier. It applies to every followed region that is not in `lower`.
     pub frontier: i64,
-    /// Lagging regions among those followed here.
+    /// The frontiers of the lagging regions among those followed at this store.
     pub lower: FxHashMap<RegionId, i64>,
     /// Follows that are still catching up.
     pub late: FxHashMap<u64, i64>,
@@ -56,7 +56,7 @@ impl StoreStreamState {
         self.request_frontier()
     }
 
-    /// The same for a client that waits for a progress report. It does not wait for the answer to an earlier request first.
+    /// Like [`Self::want`], for a client that waits for a progress report: the store is asked even if an earlier request is outstanding.
     pub fn want_now(&mut self, revision: i64) -> Option<i64> {
         self.wanted = self.wanted.max(revision);
         self.lacks(revision).then(|| self.want_anew(revision))
@@ -90,8 +90,8 @@ impl StoreStreamState {
         }
     }
 
-    /// This process has heard of `revision`. Returns the revision to ask for, if the store has not reached it and owes no response. The
-    /// response shows that the store is still there.
+    /// Notes that this process has heard of `revision`. Returns the revision to ask for, if the store has not reached it and owes no
+    /// response. The response shows that the store is still there.
     pub fn probe(&mut self, revision: i64) -> Option<i64> {
         let is_idle = self.followed.is_empty() || self.outstanding || revision <= self.frontier;
         (!is_idle).then(|| self.want_anew(revision))

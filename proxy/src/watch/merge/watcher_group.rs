@@ -30,20 +30,21 @@ const TRIM_SHARE: usize = 16;
 
 pub struct GroupSubscriber {
     pub id: SubscriptionId,
-    /// The first revision that it wanted originally.
+    /// The first revision that the subscriber wanted originally.
     pub start: i64,
-    /// The first revision that it wants and has not accepted yet.
+    /// The first revision that the subscriber wants and has not accepted yet.
     pub next: i64,
-    /// The highest revision of which it has received an event, or up to which it was promised that nothing more will follow. Anything at or
-    /// below it can no longer be delivered in order.
+    /// The highest revision of which the subscriber has received an event, or up to which it was promised that nothing more will follow. An
+    /// event at or below that revision can no longer be delivered in order.
     pub counted_on: i64,
-    /// Its receiver had no room. `next` is in the backlog, unless it is above the group's frontier.
+    /// Whether the subscriber's receiver had no room. Then `next` is in the backlog, unless `next` is above the group's frontier.
     pub behind: bool,
     pub receiver: Arc<dyn EventReceiver>,
 }
 
 impl GroupSubscriber {
-    /// Offers the part of a batch that it has not accepted yet; there must be some. Returns false if not all of it fits.
+    /// Offers the subscriber the part of `batch` that it has not accepted yet, which must not be empty. Returns false if that part does not
+    /// fit whole.
     fn offer(&mut self, batch: &EventBatch) -> bool {
         let from = batch.position(self.next);
         let taken = self.receiver.take(self.id, batch, from);
@@ -62,7 +63,7 @@ struct GroupBacklog {
     deliveries: VecDeque<SizedBatch>,
     events: usize,
     bytes: usize,
-    /// How many more members may catch up or leave before it is trimmed again. Always fewer than are behind.
+    /// How many more members may catch up or leave before the backlog is trimmed again. Always fewer than are behind.
     leeway: usize,
 }
 
@@ -78,7 +79,7 @@ pub struct WatcherGroup {
     pub range: KeyRange,
     /// Whether events include the previous value.
     pub prev_kv: bool,
-    /// Whether it is for subscriptions that are catching up, usually one. New subscriptions join only the others, which are shared.
+    /// Whether the group is for subscriptions that are catching up, usually one. New subscriptions join only shared groups.
     pub private: bool,
     /// If there is no shared group to join, a private one becomes shared when it has reached this revision.
     pub target: i64,
@@ -86,7 +87,7 @@ pub struct WatcherGroup {
     pub frontier: i64,
     /// Inclusive. No member needs anything up to here, because it is compacted somewhere.
     pub skipped: i64,
-    /// Sorted by id.
+    /// The group's subscribers, sorted by id.
     pub members: Vec<GroupSubscriber>,
     /// Revisions that callers are waiting for.
     pub waits: BTreeSet<(SubscriptionId, i64)>,
@@ -97,10 +98,11 @@ pub struct WatcherGroup {
     /// Set while delayed events are being delivered gradually.
     pub handover: Option<PacedDelivery>,
     pub(super) event_rate: EventRate,
-    /// Too many events are waiting, but all of them have the same revision. This many must wait before that is checked again.
+    /// The number of waiting events at which the group's limit is checked again. Set when too many events wait, but all have the same
+    /// revision.
     pub recheck_at: usize,
     pub waiting_events: usize,
-    /// Their size in bytes.
+    /// The size of the waiting events, in bytes.
     pub waiting_bytes: usize,
     /// The pieces that cover the range.
     pub tiling: RangePieces,
@@ -133,7 +135,7 @@ impl WatcherGroup {
         }
     }
 
-    /// How far its pieces are. See `RangePieces::min_frontier`.
+    /// The lowest frontier of the group's pieces. See `RangePieces::min_frontier`.
     pub fn compute_frontier(&mut self, streams: &FxHashMap<StoreId, StoreStreamState>) -> i64 {
         self.tiling.min_frontier(streams, self.frontier)
     }
@@ -186,7 +188,7 @@ impl WatcherGroup {
         self.waiting.contains_key(&revision)
     }
 
-    /// Whether it needs frontiers at the moment.
+    /// Whether the group needs frontiers at the moment.
     pub fn is_hot(&self) -> bool {
         match self.private {
             true => !self.all_behind(),
@@ -194,7 +196,7 @@ impl WatcherGroup {
         }
     }
 
-    /// Whether it delivers nothing until a member has room. A shared group fills its backlog first.
+    /// Whether the group delivers nothing until a member has room. A shared group fills its backlog first.
     pub fn is_blocked(&self, limits: &MergerLimits) -> bool {
         (self.private || self.backlog_overflows(limits)) && self.all_behind()
     }
@@ -261,7 +263,7 @@ impl WatcherGroup {
         self.skipped = self.skipped.max(revision);
     }
 
-    /// Delivers waiting events up to `revision`, or until it is blocked, and advances the frontier that far.
+    /// Delivers waiting events up to `revision`, or until the group is blocked, and advances the frontier that far.
     pub fn deliver(&mut self, revision: i64, limits: &MergerLimits) {
         while !self.is_blocked(limits)
             && let Some(delivery) = self.next_delivery(revision)

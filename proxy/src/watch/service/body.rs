@@ -47,13 +47,13 @@ pub struct WatchBody(Arc<Mutex<WatchBodyState>>);
 
 #[derive(Default)]
 struct WatchBodyState {
-    /// `None` once it has ended.
+    /// The watch stream; `None` once the stream has ended.
     stream: Option<Box<WatchStream>>,
     /// The events of the current response that are not written yet.
     rest: VecDeque<Bytes>,
-    /// Why it has ended, until the client is told.
+    /// Why the stream has ended, until the client is told.
     end: Option<Status>,
-    /// Set from the time when the connection takes a chunk until it asks for the next: how many looks have found it so.
+    /// How many checks have found that the connection has taken a chunk and not asked for the next. `None`: no chunk is outstanding.
     unread_checks: Option<u32>,
 }
 

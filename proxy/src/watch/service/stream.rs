@@ -30,7 +30,7 @@ use super::require_leader::LeaderWatch;
 use super::stream_metrics::{SendTimer, WatchLoad};
 use super::{WatchCluster, WatchServiceContext};
 use crate::auth::watch_authorizer::WatchAuthorizer;
-use crate::in_flight::{ClientInFlight, InFlightPermit};
+use crate::in_flight::ClientInFlight;
 use crate::watch::batch::EventBatch;
 use crate::watch::session::{SessionEffect, SessionResources, WaitPurpose, WatchSession};
 use crate::watch::wire::{FRAME_BYTES, WatchFrame, WatchWireResponse};
@@ -85,7 +85,6 @@ pub struct WatchStream {
     together: usize,
     timer: SendTimer,
     ended: bool,
-    _ticket: InFlightPermit,
 }
 
 /// Wakes the connection, and records that the reason was not a new event. Events are frequent, and checking the inputs of a stream takes
@@ -205,7 +204,6 @@ impl WatchStream {
         viewer: Option<WatchAuthorizer>,
         require_leader: bool,
         reads_held_history: bool,
-        ticket: InFlightPermit,
         client: Option<Arc<ClientInFlight>>,
     ) -> Self {
         let rights = viewer.as_ref().map(|viewer| changes(viewer.changes()).boxed());
@@ -236,7 +234,6 @@ impl WatchStream {
             together: 0,
             timer: SendTimer::default(),
             ended: false,
-            _ticket: ticket,
         }
     }
 

@@ -73,7 +73,7 @@ impl SendTimer {
         self.sending = Some((Instant::now(), content));
     }
 
-    /// It asks for the next one.
+    /// Records how long the last response took to send. Call this when the connection asks for the next response.
     pub fn end(&mut self) {
         let Some((begun, content)) = self.sending.take() else { return };
         let ([events, per_event, control, progress], seconds) = (&*HISTOGRAMS, begun.elapsed().as_secs_f64());
@@ -132,6 +132,7 @@ impl WatchLoad {
             let (client, user) = (meter.host(), user.as_deref().unwrap_or_default());
             meter.add(
                 &SampleLabels { client, user, method: "Watch", key: &key, range_end: &range_end },
+                &[],
                 &usage,
                 weight,
             );

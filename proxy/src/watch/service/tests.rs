@@ -25,7 +25,6 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 struct World {
     source: Arc<FakeSource>,
     cluster: Arc<FakeCluster>,
-    in_flight: Arc<InFlightLimit>,
     stop: watch::Sender<bool>,
     channel: Channel,
     server: JoinHandle<()>,
@@ -49,17 +48,15 @@ async fn world(configure: impl FnOnce(&mut WatchStreamConfig)) -> World {
     source.close(10);
     let mut settings = WatchStreamConfig::of(&ProxyConfig::new(braid_proto::id::ClusterId(77), 5, "p1"));
     configure(&mut settings);
-    let in_flight = InFlightLimit::new(3);
     let (stop, stopped) = watch::channel(false);
     let (events, outside) = (Arc::clone(&source), Arc::clone(&cluster));
-    let service =
-        WatchService::new(events, outside, settings, Arc::clone(&in_flight), MemoryBudget::default(), stopped);
+    let service = WatchService::new(events, outside, settings, MemoryBudget::default(), stopped);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
     let serving = Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener));
     let server = tokio::spawn(async move { serving.await.expect("served") });
     let channel = Channel::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
-    World { source, cluster, in_flight, stop, channel, server }
+    World { source, cluster, stop, channel, server }
 }
 
 impl World {
@@ -181,11 +178,12 @@ async fn a_client_that_goes_away_leaves_nothing_behind() {
     talk.watch(key("a")).await;
     talk.watch(key("b")).await;
     world.source.until(|all, _| all == 2).await;
-    assert_eq!(world.in_flight.count(), 1);
+    let streams = || Arc::strong_count(&world.source);
+    let with_stream = streams();
     drop(talk);
     world.source.until(|all, _| all == 0).await;
     let gone = async {
-        while world.in_flight.count() > 0 {
+        while streams() >= with_stream {
             tokio::task::yield_now().await;
         }
     };
@@ -317,25 +315,10 @@ async fn only_watches_whose_keys_have_no_leader_hear_it() {
 }
 
 #[tokio::test]
-async fn streams_count_as_requests_under_way() {
-    let world = world(|_| {}).await;
-    let _talks = [world.talk().await, world.talk().await, world.talk().await];
-    let refused = world.try_talk(false).await.err().expect("one too many");
-    assert_eq!(refused.message(), error::TOO_MANY_REQUESTS.message);
-}
-
-#[tokio::test]
 async fn other_methods_are_unknown() {
     let (source, cluster) = (FakeSource::new(), FakeCluster::at(10));
     let settings = WatchStreamConfig::of(&ProxyConfig::new(braid_proto::id::ClusterId(77), 5, "p1"));
-    let mut service = WatchService::new(
-        source,
-        cluster,
-        settings,
-        InFlightLimit::new(1),
-        MemoryBudget::default(),
-        watch::channel(false).1,
-    );
+    let mut service = WatchService::new(source, cluster, settings, MemoryBudget::default(), watch::channel(false).1);
     let request = Request::builder().uri("/etcdserverpb.Watch/Other").body(Body::empty()).expect("a request");
     let answer = service.call(request).await.expect("an answer");
     let status = Status::from_header_map(answer.headers()).expect("a status");

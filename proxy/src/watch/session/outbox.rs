@@ -26,14 +26,14 @@ const TIGHT_BYTES_MAX: usize = 32 << 10;
 /// Events of one or more revisions for one watch.
 pub struct WatchDelivery {
     pub watch_id: i64,
-    /// Their last revision.
+    /// The revision of the last event.
     pub revision: i64,
     pub revisions: u32,
-    /// At least one.
+    /// The encoded events; at least one.
     pub events: EncodedWatchEvents,
     /// Whether the client accepts fragments.
     pub fragment: bool,
-    /// Whether they may share a response with other revisions, because the watch is catching up.
+    /// Whether the events may share a response with other revisions, because the watch is catching up.
     pub past: bool,
     /// Whether the watch was created after the report that is being prepared.
     pub late: bool,
@@ -41,7 +41,7 @@ pub struct WatchDelivery {
 
 struct QueuedResponse {
     response: WatchWireResponse,
-    /// The number of revisions of its events; 0 if no more may be added.
+    /// The number of revisions of the response's events; 0 if no more may be added.
     revisions: u32,
 }
 
@@ -53,7 +53,7 @@ pub struct WatchOutbox {
     queue: VecDeque<QueuedResponse>,
     /// Responses that wait behind a report.
     behind: VecDeque<QueuedResponse>,
-    /// Revisions above this one are held.
+    /// Events above this revision are held back.
     hold: Option<i64>,
     /// Bytes of events in both queues.
     bytes: usize,

@@ -31,7 +31,7 @@ pub(super) enum ProgressReportState {
     None,
     /// Waits for the watches to reach this revision. Only those with subscriptions below the second value count.
     Waiting(i64, SubscriptionId),
-    /// The same, while events above the revision are held back.
+    /// Waits like [`Self::Waiting`], while events above the revision are held back.
     Held(i64, SubscriptionId),
 }
 
