@@ -1,86 +1,169 @@
-// Changes by administrators. Each dialog says what will happen before it is confirmed.
+// Changes by administrators. Placement says in a dry run what an order would do and risk. The console prints that, and judges nothing itself.
 
-import { admin } from "./api.js";
-import { ask, el, say } from "./page.js";
-import { bound, count, counted, holds, internal, keyBytes, size, visible } from "./text.js";
+import { Refusal, admin } from "./api.js";
+import { Objection, ask } from "./dialog.js";
+import { refresh } from "./live.js";
+import { el, findingLine, keyLabel, say } from "./page.js";
+import { bound, clock, counted, internal, keyBytes, size, visible } from "./text.js";
 
-const pick = (name, options) => el("select", { name }, options.map(([value, text]) => el("option", { value }, text)));
+const UNIMPLEMENTED = 12;
+
+/** @param {StoreState} store */
 export const title = (store) => `${visible(store.name)} (s${store.store.id})`;
-const isUp = (store) => store.state === "up";
 
-// The title of the store with this id. A removed store is not among `stores`, but may still have replicas.
+/** The title of the store with this id. A removed store is not among `stores`, but may still have replicas. @param {string} id @param {StoreState[]} stores */
 export function titleOf(id, stores) {
-  const store = stores.find((store) => store.store.id === id);
+  const store = stores.find((one) => one.store.id === id);
   return store ? title(store) : `s${id}`;
 }
 
-// `replicas`: how many each region has.
-export function drain(store, stores, replicas, redraw) {
-  const others = stores.filter((other) => other !== store && !other.drain && other.state !== "down").length;
-  return ask(`Drain ${title(store)}`,
-    others < replicas && store.replicas
-      ? `Its replicas cannot be moved: without this store there are ${others} stores for ${replicas} replicas of each region. Add a store first.`
-      : `Its ${count(store.replicas)} replicas (${size(store.bytes)}) are copied to other stores one by one, and its ${count(store.leaders)} leaders `
-        + "are transferred first. The other stores need the space for them, which `braid admin store drain` checks. You can stop the drain at any time. Afterwards the store can be removed.", [],
-    "Drain", () => order("StoreSet", { store_id: store.store.id, drain: true }, `Draining ${title(store)}`, redraw));
+/** @param {string} name @param {StoreState[]} stores @param {(store: StoreState) => string} [text] */
+const pick = (name, stores, text = title) => el("select", { name }, stores.map((store) => el("option", { value: store.store.id }, text(store))));
+
+/** @param {DryRunRequest} request */
+async function dryRun(request) {
+  try {
+    return await admin("DryRun", request);
+  } catch (error) {
+    // Gate::Since0_7.
+    throw error.code === UNIMPLEMENTED ? new Refusal("The placement leader runs 0.6: use braid admin until it is upgraded.", error.code) : error;
+  }
 }
 
-export const keep = (store, redraw) => ask(`Stop draining ${title(store)}`, "The remaining replicas stay on this store, and rebalancing may move others back.", [],
-  "Stop draining", () => order("StoreSet", { store_id: store.store.id, drain: false }, `Stopped draining ${title(store)}`, redraw));
+/** @param {DryRunResponse} verdict */
+const errorKinds = ({ risks = [] }) => risks.filter((risk) => risk.severity === "error").map((risk) => risk.kind);
 
-export const remove = (store, redraw) => ask(`Remove ${title(store)}`,
-  "Remove a store only if it is permanently out of service. Its replicas are rebuilt on other stores immediately, and it can never rejoin. This cannot be undone.", [],
-  "Remove permanently", () => order("StoreRemove", { store_id: store.store.id }, `Removed ${title(store)}`, redraw), true);
+/** @param {DryRunResponse} verdict */
+const describe = (verdict) => el("div", {},
+  verdict.effect && el("p", {}, visible(verdict.effect)),
+  (verdict.risks || []).map(findingLine),
+  errorKinds(verdict).length > 0 && el("label", { class: "consent" }, el("input", { type: "checkbox", required: true }), " I accept these risks"));
 
-export const split = (region, redraw) => ask(`Split r${region.id}`,
-  "The keys are divided between two regions on the same stores. No data is copied.",
-  [["Split key (leave empty to split in half by size)", el("input", { name: "key" })]], "Split",
-  ({ key }) => {
-    if (key && !holds(region, keyBytes(key))) {
-      throw new Error(`That key is in another region: r${region.id} covers ${bound(region.start, "(first)")} to ${bound(region.end, "(last)")}.`);
-    }
-    return order("RegionSplit", key ? { key: internal(keyBytes(key)) } : { region_id: region.id, by: "SIZE" }, `Split r${region.id}`, redraw);
+/**
+ * A dialog that shows placement's verdict. The verdict is fetched again before the order, because the dialog may have been open for long.
+ * @param {import("./dialog.js").Question} question @param {(fields: any) => DryRunRequest} request
+ */
+function askWithVerdict(question, request) {
+  /** @type {string[]} */
+  let shown = [];
+  const preview = async (fields) => {
+    const verdict = await dryRun(request(fields));
+    shown = errorKinds(verdict);
+    return describe(verdict);
+  };
+  const act = async (fields) => {
+    const verdict = await dryRun(request(fields));
+    if (errorKinds(verdict).some((kind) => !shown.includes(kind))) throw new Objection("The cluster has changed since this was checked. Nothing was done.");
+    return question.act(fields);
+  };
+  ask({ ...question, preview, act });
+}
+
+/** Sends an order, and returns `done`. @template {keyof Admin} Method @param {Method} method @param {Admin[Method]["request"]} body @param {string} done */
+const order = (method, body, done) => admin(method, body).then(() => done);
+
+/** @param {StoreState} store */
+export const drain = (store) => askWithVerdict({
+  title: `Drain ${title(store)}`,
+  verb: "Drain",
+  act: () => order("StoreSet", { store_id: store.store.id, drain: true }, `Draining ${title(store)}`),
+}, () => ({ drain: { store_ids: [store.store.id] } }));
+
+/** @param {StoreState} store */
+export const keep = (store) => ask({
+  title: `Stop draining ${title(store)}`,
+  text: "The remaining replicas stay on this store, and rebalancing may move others back.",
+  verb: "Stop draining",
+  act: () => order("StoreSet", { store_id: store.store.id, drain: false }, `Stopped draining ${title(store)}`),
+});
+
+/** @param {StoreState} store */
+export const remove = (store) => askWithVerdict({
+  title: `Remove ${title(store)}`,
+  verb: "Remove permanently",
+  isDangerous: true,
+  act: () => order("StoreRemove", { store_id: store.store.id }, `Removed ${title(store)}`),
+}, () => ({ store_remove: { store_id: store.store.id } }));
+
+/** Only asks, like `braid admin can-stop`. @param {StoreState} store */
+export const canStop = (store) => ask({
+  title: `Can ${title(store)} be stopped?`,
+  async preview() {
+    const { risks = [] } = await dryRun({ stop: { stopped: { store_ids: [store.store.id] } } });
+    return [el("p", {}, el("b", {}, risks.length ? "No." : "Yes."), ` Checked at ${clock(Date.now())}.`), risks.map(findingLine)];
+  },
+});
+
+/** @param {Region} region */
+const rangeOf = ({ start, end }) => [keyLabel(bound(start, "(first)")), " to ", keyLabel(bound(end, "(last)"))];
+
+/** @param {Region} region */
+export const split = (region) => ask({
+  title: `Split r${region.id}`,
+  text: ["Divides the keys from ", rangeOf(region), " between two regions on the same stores. No data is copied."],
+  fields: [["Split key (leave empty to split in half by size)", el("input", { name: "key", autocapitalize: "off", spellcheck: "false" })]],
+  verb: "Split",
+  async act({ key }) {
+    const { left, right } = await admin("RegionSplit", { region_id: region.id, ...key ? { key: internal(keyBytes(key)) } : { by: "SIZE" } });
+    return `Split r${left.id}: its keys from ${bound(right.start, "")} on are now r${right.id}`;
+  },
+});
+
+/** @param {Region} region @param {StoreState[]} stores */
+const holders = (region, stores) => stores.filter((store) => region.peers.some((peer) => peer.store_id === store.store.id));
+
+/** @param {Region} region @param {string} leader @param {StoreState[]} stores */
+export function lead(region, leader, stores) {
+  const followers = holders(region, stores).filter((store) => store.state === "up" && store.store.id !== leader);
+  const heading = `Transfer the leader of r${region.id}`;
+  if (!followers.length) return ask({ title: heading, text: "No other store that is up has a replica of this region." });
+  return ask({
+    title: heading,
+    text: "The target replica becomes leader once it has caught up. Writes pause for a few milliseconds.",
+    fields: [["Store", pick("store", followers)]],
+    verb: "Transfer",
+    act: ({ store }) => order("RegionTransferLeader", { region_id: region.id, to_store: store }, `${titleOf(store, stores)} is now the leader of r${region.id}`),
   });
-
-export const lead = (region, leader, stores, redraw) => ask(`Transfer the leader of r${region.id}`,
-  "The target replica becomes leader once it has caught up. Writes pause for a few milliseconds.",
-  [["Store", pick("store", voters(region, stores).filter((store) => store.store.id !== leader).map((store) => [store.store.id, title(store)]))]], "Transfer",
-  ({ store }) => order("RegionTransferLeader", { region_id: region.id, to_store: store }, `${titleOf(store, stores)} is now the leader of r${region.id}`, redraw));
-
-export function move(region, bytes, stores, redraw) {
-  const held = region.peers.map((peer) => peer.store_id);
-  const others = stores.filter((store) => isUp(store) && !held.includes(store.store.id));
-  return ask(`Move a replica of r${region.id}`,
-    others.length ? `${size(bytes)} are copied to the new store, then the old replica is deleted. The region stays fully replicated during the move.`
-      : "Every store that is up already has a replica.",
-    [["From", pick("from", stores.filter((store) => held.includes(store.store.id)).map((store) => [store.store.id, title(store)]))],
-      ["To", pick("to", others.map((store) => [store.store.id, `${title(store)}, ${size(store.stats?.available_bytes)} free`]))]], "Move",
-    ({ from, to }) => order("RegionPlan", { move_peer: { region_id: region.id, from_store: from, to_store: to || "0" } }, `Moving a replica of r${region.id}`, redraw));
 }
 
-export const merge = (region, target, redraw) => ask(`Merge r${region.id} into r${target.id}`,
-  `r${target.id} will cover ${bound(region.start, "(first)")} to ${bound(target.end, "(last)")}. If the two are on different stores, `
-  + "replicas are moved first.", [], "Merge",
-  () => order("RegionPlan", { merge: { region_id: region.id, target_id: target.id } }, `Merging r${region.id}`, redraw));
-
-export const scatter = (redraw) => ask("Scatter all regions",
-  "Redistributes all regions so that adjacent regions are on different stores. This may copy a lot of data, within the schedulers' limits.", [], "Scatter",
-  async () => {
-    const answer = await admin("Scatter");
-    say(answer.said || `${counted(answer.regions, "region")} will move`);
-    redraw();
-  });
-
-export async function schedule(scheduler, redraw) {
-  const change = scheduler.paused ? { resume: [scheduler.name] } : { pause: [scheduler.name] };
-  await order("SchedulerSet", change, `${scheduler.name} ${scheduler.paused ? "resumed" : "paused"}`, redraw).catch((error) => say(error.message));
+/** @param {Region} region @param {StoreState[]} stores */
+export function move(region, stores) {
+  const sources = holders(region, stores);
+  const targets = stores.filter((store) => store.state === "up" && !store.drain && !sources.includes(store));
+  const heading = `Move a replica of r${region.id}`;
+  if (!targets.length) return ask({ title: heading, text: "No store can take a replica: each one already has one, is being drained, or is not up." });
+  const plan = ({ from, to }) => ({ move_peer: { region_id: region.id, from_store: from, to_store: to } });
+  return askWithVerdict({
+    title: heading,
+    fields: [["From", pick("from", sources)], ["To", pick("to", targets, (store) => `${title(store)}, ${size(store.stats?.available_bytes)} free`)]],
+    verb: "Move",
+    act: (fields) => order("RegionPlan", plan(fields), `Moving a replica of r${region.id}`),
+  }, (fields) => ({ region_plan: plan(fields) }));
 }
 
-const voters = (region, stores) => stores.filter((store) => isUp(store)
-  && region.peers.some((peer) => peer.store_id === store.store.id && !peer.learner));
+/** @param {Region} region @param {Region} target */
+export function merge(region, target) {
+  const plan = { merge: { region_id: region.id, target_id: target.id } };
+  askWithVerdict({
+    title: `Merge r${region.id} into r${target.id}`,
+    text: ["Together they cover ", rangeOf({ start: region.start, end: target.end }), "."],
+    verb: "Merge",
+    act: () => order("RegionPlan", plan, `Merging r${region.id} into r${target.id}`),
+  }, () => ({ region_plan: plan }));
+}
 
-async function order(method, body, done, redraw) {
-  await admin(method, body);
-  say(done);
-  redraw();
+export const scatter = () => ask({
+  title: "Scatter all regions",
+  text: "Redistributes all regions so that adjacent regions are on different stores. This may copy a lot of data, within the schedulers' limits.",
+  verb: "Scatter",
+  async act() {
+    const { said, regions } = await admin("Scatter", {});
+    return said || `${counted(regions, "region")} will move`;
+  },
+});
+
+/** Pauses or resumes a scheduler. @param {SchedulerState} scheduler */
+export async function schedule({ name, paused }) {
+  say(await order("SchedulerSet", paused ? { resume: [name] } : { pause: [name] }, `${name} ${paused ? "resumed" : "paused"}`).catch((error) => error.message));
+  refresh();
 }

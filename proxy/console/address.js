@@ -1,26 +1,53 @@
 // The address of a screen: `#/screen?query/path`. It holds all choices, so they survive a refresh and can be sent to a colleague.
 
 import { el } from "./page.js";
-import { clock, count } from "./text.js";
+import { clock, count, isKeyText } from "./text.js";
 
 /** @typedef {Record<string, string | number | null | undefined>} Choices Empty ones are left out. */
 
+const isNumber = (/** @type {string} */ text) => /^[1-9]\d{0,14}$/.test(text);
+const isBase64 = (/** @type {string} */ text) => /^([\w+/]{4})*([\w+/]{2}==|[\w+/]{3}=)?$/.test(text) && !text.includes("_");
+/** @type {Record<string, (text: string) => boolean>} */
+const CHECKS = {
+  id: isNumber, store: isNumber, until: isNumber, seconds: (text) => isNumber(text) && text.length < 10,
+  start: isBase64, end: isBase64, key: isKeyText, prefix: isKeyText, from: isKeyText, to: isKeyText,
+};
+
+/** The present address. Choices that no link would contain are `invalid`, and left out of `query`. */
 export function address() {
-  const [head, ...rest] = location.hash.replace(/^#\//, "").split("/");
-  const [screen, query] = head.split("?");
-  return { screen, query: Object.fromEntries(new URLSearchParams(query)), path: rest.join("/") };
+  const [head, ...rest] = location.hash.replace(/^#\/?/, "").split("/");
+  const [screen, choices] = head.split("?");
+  const entries = [...new URLSearchParams(choices)];
+  const isValid = (/** @type {string[]} */ [name, value]) => !Object.hasOwn(CHECKS, name) || CHECKS[name](value);
+  const invalid = entries.filter((entry) => !isValid(entry)).map((entry) => entry.join("="));
+  return { screen, query: Object.fromEntries(entries.filter(isValid)), path: decoded(rest.join("/")), invalid };
+}
+
+// An address typed by hand may contain a literal %.
+function decoded(/** @type {string} */ text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
 }
 
 /** @param {string} screen @param {Choices} choices */
-export function link(screen, choices = {}) {
+export function link(screen, choices = {}, path = "") {
   const query = new URLSearchParams(Object.entries(choices).filter(([, value]) => value).map(([name, value]) => [name, String(value)])).toString();
-  return `#/${screen}${query && `?${query}`}`;
+  return `#/${screen}${query && `?${query}`}${path && `/${encodeURIComponent(path)}`}`;
 }
+
+/** The list of the keys with a prefix. @param {string} prefix As text. @param {Choices} [choices] */
+export const folderLink = (prefix, choices) => link("keys", choices, prefix.replace(/^=/, "\\x3d"));
+
+/** The page of one key. @param {string} key As text. */
+export const valueLink = (key) => link("keys", {}, `=${key}`);
 
 /** The current address with other choices. @param {Choices} choices */
 export function changed(choices) {
   const { screen, query, path } = address();
-  return link(screen, { ...query, ...choices }) + (path && `/${path}`);
+  return link(screen, { ...query, ...choices }, path);
 }
 
 /** Links of which one is chosen. @param {string} name @param {string[][]} options Values with their texts; the default's value is empty. */
@@ -66,8 +93,16 @@ export function paged(rows, draw, { name = "page", length = 50 } = {}) {
   const last = Math.max(0, Math.ceil(rows.length / length) - 1);
   const page = Math.min(last, Math.max(0, parseInt(address().query[name], 10) || 0));
   const shown = rows.slice(page * length, (page + 1) * length);
-  return el("div", {}, draw(shown), last > 0 && el("div", { class: "row soft" },
+  return el("div", { class: "pages" }, draw(shown), last > 0 && el("div", { class: "row soft" },
     `${count(page * length + 1)} to ${count(page * length + shown.length)} of ${count(rows.length)}`,
-    page > 0 && el("a", { href: changed({ [name]: page - 1 }) }, "Previous"),
-    page < last && el("a", { href: changed({ [name]: page + 1 }) }, "Next")));
+    page > 0 && pageLink("Previous", { [name]: page - 1 }), page < last && pageLink("Next", { [name]: page + 1 })));
+}
+
+/** A link to another page of the list in the enclosing `.pages`, which is then shown from its top. @param {string} text @param {Choices} choices */
+export function pageLink(text, choices) {
+  const onclick = (/** @type {any} */ event) => {
+    const list = event.currentTarget.closest(".pages");
+    if (list.getBoundingClientRect().top < document.querySelector("header").offsetHeight) list.scrollIntoView();
+  };
+  return el("a", { href: changed(choices), "data-key": text, onclick }, text);
 }

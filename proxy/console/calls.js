@@ -39,9 +39,9 @@ export function callCharts(calls, events) {
       ["Requests", ({ total }) => count(total?.requests), "number"],
       ["Errors", ({ total }) => (total?.errors ? tag(count(total.errors), "error") : "0"), "number"],
       ["Rejected", ({ total }) => (total?.refused ? tag(count(total.refused), "warning") : "0"), "number"],
-      ["p50", ({ total }) => duration(total?.p50_micros), "number"],
+      ["p50", ({ total }) => duration(total?.p50_micros), "number minor"],
       ["p99", ({ total }) => duration(total?.p99_micros), "number"],
-    ], kinds.length ? series : [], "No requests in this period."),
+    ], kinds.length ? series : [], "No requests are recorded for this period."),
     chosen.failures && section("Failures by reason", table([
       ["Failed", (failure) => count(failure.calls), "number"],
       ["Code", (failure) => tag(failure.code, failure.is_mistake ? "warning" : "error")],

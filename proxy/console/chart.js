@@ -2,6 +2,7 @@
 
 import { link, minuteAround } from "./address.js";
 import { el, styled } from "./page.js";
+import { patch } from "./patch.js";
 import { clock } from "./text.js";
 
 /** @typedef {{from: number, until: number, step: number}} Axis In milliseconds since 1970. */
@@ -37,46 +38,36 @@ export const shareOf = ({ from, until }, ms) => Math.min(1, (ms - from) / (until
  * @param {Axis} axis @param {Chart[]} charts @param {Element} [lanes] Shown below them, on the same axis.
  */
 export function timeline(axis, charts, lanes) {
-  const figures = charts.map(figure);
-  const times = el("div", { class: "times" }, timeLabels(axis));
-  const whole = el("div", { class: "timeline" }, figures.map(({ element }) => element), lanes, times);
-  const shareAt = (/** @type {MouseEvent} */ event) => {
-    const box = times.getBoundingClientRect();
+  const at = Math.min(stepsOf(axis) - 1, Math.floor((pointer ?? 1) * stepsOf(axis)));
+  const shareAt = (/** @type {any} */ event) => {
+    const box = event.currentTarget.closest(".timeline").querySelector(".times").getBoundingClientRect();
     return Math.min(1, Math.max(0, (event.clientX - box.left) / box.width));
   };
-  const point = (/** @type {number | null} */ share) => {
+  const point = (/** @type {Event} */ event, /** @type {number | null} */ share) => {
     pointer = share;
-    const at = Math.min(stepsOf(axis) - 1, Math.floor((share ?? 1) * stepsOf(axis)));
-    whole.style.setProperty("--cursor", `${(100 * (at + 0.5)) / stepsOf(axis)}%`);
-    for (const { showValues } of figures) showValues(at, clock(axis.from + (at + 1) * axis.step));
+    patch(event.currentTarget, timeline(axis, charts, lanes));
   };
-  whole.addEventListener("pointermove", (event) => point(shareAt(event)));
-  whole.addEventListener("pointerleave", () => point(null));
-  for (const { plot } of figures) {
-    plot.addEventListener("click", (event) => {
-      location.hash = link("slow", minuteAround(axis.from + shareAt(event) * (axis.until - axis.from)));
-    });
-  }
-  point(pointer);
+  const onclick = (/** @type {Event} */ event) => {
+    location.hash = link("slow", minuteAround(axis.from + shareAt(event) * (axis.until - axis.from)));
+  };
+  const whole = el("div", { class: "timeline", onpointermove: (event) => point(event, shareAt(event)), onpointerleave: (event) => point(event, null) },
+    charts.map((chart) => figure(chart, at, clock(axis.from + (at + 1) * axis.step), onclick)),
+    lanes?.cloneNode(true), el("div", { class: "times" }, timeLabels(axis)));
+  whole.style.setProperty("--cursor", `${(100 * (at + 0.5)) / stepsOf(axis)}%`);
   return whole;
 }
 
-/** @param {Chart} chart */
-function figure({ title, lines, format, logarithmic, low }) {
+/** @param {Chart} chart @param {number} step The one whose values the legend shows. @param {string} time Its time. @param {(event: Event) => void} onclick */
+function figure({ title, lines, format, logarithmic, low }, step, time, onclick) {
   const positive = lines.flatMap((line) => line.values).filter((value) => value > 0);
   const { ticks, height } = logarithmic && positive.length ? logarithmicScale(positive) : linearScale(positive, low);
   const colours = lines.map((line, at) => `var(--${line.colour || `series-${at}`})`);
   const picture = svg("svg", { viewBox: `0 0 ${lines[0]?.values.length || 1} 100`, preserveAspectRatio: "none", role: "img", "aria-label": title });
   picture.append(...lines.map((line, at) => styled(svg("path", { d: outline(line.values, height) }), { stroke: colours[at] })));
-  const plot = el("div", { class: low ? "plot low" : "plot" },
+  const plot = el("div", { class: low ? "plot low" : "plot", onclick },
     ticks.map((tick) => styled(el("div", { class: "tick" }, el("span", {}, tick ? format(tick) : "0")), { bottom: `${100 * height(tick)}%` })), picture);
-  const legend = el("span", { class: "legend" });
-  const time = el("time");
-  const showValues = (/** @type {number} */ step, /** @type {string} */ when) => {
-    time.textContent = when;
-    legend.replaceChildren(...lines.map(({ name, values }, at) => swatch(colours[at], `${name} ${values[step] == null ? "–" : format(values[step])}`)));
-  };
-  return { element: el("figure", {}, el("figcaption", {}, el("b", {}, title), legend, time), plot), plot, showValues };
+  const legend = lines.map(({ name, values }, at) => swatch(colours[at], `${name} ${values[step] == null ? "–" : format(values[step])}`));
+  return el("figure", {}, el("figcaption", {}, el("b", {}, title), el("span", { class: "legend" }, legend), el("time", {}, time)), plot);
 }
 
 /** An entry of a legend. @param {string} colour @param {string} text */

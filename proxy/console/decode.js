@@ -11,23 +11,49 @@ const HEX_BYTES = 4096;
 const METADATA = { 1: "name", 2: "generateName", 3: "namespace", 4: "selfLink", 5: "uid", 6: "resourceVersion", 7: "generation", 8: "creationTimestamp",
   9: "deletionTimestamp", 10: "deletionGracePeriodSeconds", 11: "labels", 12: "annotations", 13: "ownerReferences", 14: "finalizers", 17: "managedFields" };
 
-// `text` is for reading, `raw` for editing. `lineEnd` is the line ending of `raw`.
+// The fields after the metadata, for the kinds whose layout is known.
+const TOP_FIELDS = {
+  Secret: { 2: "data", 3: "type", 4: "stringData", 5: "immutable" },
+  ConfigMap: { 2: "data", 3: "binaryData", 4: "immutable" },
+  ...Object.fromEntries(["CronJob", "DaemonSet", "Deployment", "Ingress", "Job", "Lease", "Namespace", "Node", "PersistentVolume",
+    "PersistentVolumeClaim", "Pod", "ReplicaSet", "Service", "StatefulSet"].map((kind) => [kind, { 2: "spec", 3: "status" }])),
+};
+
+/**
+ * `text` is for reading. `decoded` is the same if it covers the whole value, and `raw` is for editing; `lineEnd` is the line ending of `raw`.
+ * @param {Uint8Array} bytes
+ * @returns {{kind: string, text: string, decoded?: string, raw?: string, lineEnd?: string, whyReadOnly?: string}}
+ */
 export function asText(bytes) {
-  if (bytes.length > 4 && String.fromCharCode(...bytes.subarray(0, 4)) === "k8s\0") return kubernetes(bytes.subarray(4));
-  let raw;
-  try {
-    raw = PLAIN.decode(bytes);
-  } catch {
-    return { kind: "Bytes", text: columns(bytes) };
+  const whyReadOnly = "Only text can be edited here";
+  if (bytes.length > 4 && String.fromCharCode(...bytes.subarray(0, 4)) === "k8s\0") {
+    const { kind, decoded } = kubernetes(bytes.subarray(4));
+    return { kind, decoded, text: decoded ?? hexDump(bytes, HEX_BYTES), whyReadOnly };
   }
+  const raw = utf8(bytes);
   // oxlint-disable-next-line no-control-regex -- They tell bytes from text.
-  if (/[\0-\x08\x0e-\x1f]/.test(raw)) return { kind: "Bytes", text: columns(bytes) };
-  const lineEnd = endOfLines(raw);
-  const hint = lineEnd ? "" : ". Its line endings are mixed, which browsers do not preserve: change it with etcdctl";
+  if (raw === null || /[\0-\x08\x0e-\x1f]/.test(raw)) return { kind: "Bytes.", text: hexDump(bytes, HEX_BYTES), whyReadOnly };
+  const [text, lineEnd] = [isJson(raw) ? inLines(raw) : raw, endOfLines(raw)];
+  return { kind: isJson(raw) ? "JSON." : "Text.", text, decoded: text, raw, lineEnd,
+    whyReadOnly: lineEnd ? undefined : "Its line endings are mixed, which browsers do not preserve" };
+}
+
+/** Whether a text is a JSON object or array. @param {string} text */
+export function isJson(text) {
   try {
-    if (typeof JSON.parse(raw) === "object") return { kind: `JSON${hint}`, text: inLines(raw), raw, lineEnd };
-  } catch { /* Then it is just a text. */ }
-  return { kind: `Text${hint}`, text: raw, raw, lineEnd };
+    return JSON.parse(text) instanceof Object;
+  } catch {
+    return false;
+  }
+}
+
+/** `null` if the bytes are not UTF-8. @param {Uint8Array} bytes */
+function utf8(bytes) {
+  try {
+    return PLAIN.decode(bytes);
+  } catch {
+    return null;
+  }
 }
 
 // The line ending of a text; `null` if it is mixed.
@@ -51,15 +77,24 @@ function inLines(json) {
   }).join("");
 }
 
-function columns(bytes) {
+const hex = (/** @type {Uint8Array} */ bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" ");
+
+/** @param {Uint8Array} bytes */
+export function hexDump(bytes, bytesMax = Infinity) {
   const rows = [];
-  for (let at = 0; at < Math.min(bytes.length, HEX_BYTES); at += COLUMNS) {
-    const row = [...bytes.subarray(at, at + COLUMNS)];
-    const hex = row.map((byte) => byte.toString(16).padStart(2, "0")).join(" ").padEnd(COLUMNS * 3);
-    rows.push(`${at.toString(16).padStart(6, "0")}  ${hex} ${row.map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : ".")).join("")}`);
+  for (let at = 0; at < Math.min(bytes.length, bytesMax); at += COLUMNS) {
+    const row = bytes.subarray(at, at + COLUMNS);
+    const letters = Array.from(row, (byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : ".")).join("");
+    rows.push(`${at.toString(16).padStart(6, "0")}  ${hex(row).padEnd(COLUMNS * 3)} ${letters}`);
   }
-  if (bytes.length > HEX_BYTES) rows.push(`... and ${bytes.length - HEX_BYTES} bytes more`);
+  if (bytes.length > bytesMax) rows.push(`... and ${bytes.length - bytesMax} bytes more`);
   return rows.join("\n");
+}
+
+/** Stands for binary data in a tree, and changes with it (FNV-1a). @param {Uint8Array} bytes */
+function summary(bytes) {
+  const checksum = bytes.reduce((hash, byte) => Math.imul(hash ^ byte, 0x01000193), 0x811c9dc5) >>> 0;
+  return `(${bytes.length} bytes, checksum ${checksum.toString(16).padStart(8, "0")})`;
 }
 
 // The envelope has the type of the object. The object's own fields only have numbers.
@@ -68,8 +103,9 @@ function kubernetes(bytes) {
   const of = (list, number) => list?.find((field) => field.number === number)?.value;
   const [type, object] = [of(envelope, 1), of(envelope, 2)];
   const [version, kind] = type ? [1, 2].map((number) => word(of(fields(type), number)) || "?") : ["?", "?"];
-  const tree = object ? branch(object, 0, (number) => (number === 1 ? "metadata" : number === 2 ? "spec" : number === 3 ? "status" : `field ${number}`)) : null;
-  return { kind: `Kubernetes ${kind}, ${version}. Fields without a known name have numbers.`, text: tree ?? columns(bytes) };
+  const names = { 1: "metadata", ...Object.hasOwn(TOP_FIELDS, kind) && TOP_FIELDS[kind] };
+  const decoded = object instanceof Uint8Array ? branch(object, 0, (number) => names[number] || `field ${number}`) : null;
+  return { kind: `Kubernetes ${kind}, ${version}. Fields without a known name have numbers.`, decoded };
 }
 
 function branch(bytes, depth, name) {
@@ -83,20 +119,15 @@ function branch(bytes, depth, name) {
     if (text != null) return `${title} ${text}`;
     const names = name(number) === "metadata" ? (inner) => METADATA[inner] || `field ${inner}` : (inner) => `field ${inner}`;
     const inner = branch(value, depth + 1, names);
-    return inner ? `${title}\n${inner}` : `${title} (${value.length} bytes)`;
+    return inner ? `${title}\n${inner}` : `${title} ${summary(value)}`;
   }).join("\n");
 }
 
 // Decodes bytes as text. A protobuf message might be taken for text, but rarely has no control characters.
 function word(bytes) {
-  if (!bytes) return null;
-  try {
-    const text = PLAIN.decode(bytes);
-    // oxlint-disable-next-line no-control-regex -- They tell bytes from text.
-    return /[\0-\x08\x0b-\x1f]/.test(text) ? null : text;
-  } catch {
-    return null;
-  }
+  const text = bytes instanceof Uint8Array ? utf8(bytes) : null;
+  // oxlint-disable-next-line no-control-regex -- They tell bytes from text.
+  return text === null || /[\0-\x08\x0b-\x1f]/.test(text) ? null : text;
 }
 
 // The fields of a protobuf message; `null` if the bytes are not one.
@@ -121,7 +152,7 @@ function fields(bytes) {
     if (kind === 0) value = number();
     else if (kind === 1 || kind === 5) {
       const length = kind === 1 ? 8 : 4;
-      value = at + length <= bytes.length ? `${length} bytes` : null;
+      value = at + length <= bytes.length ? hex(bytes.subarray(at, at + length)) : null;
       at += length;
     } else if (kind === 2) {
       const length = number();

@@ -2,13 +2,11 @@
 
 import { titleOf } from "./actions.js";
 import { address, choice, filter, link, minuteAround, paged, period, periodChoice } from "./address.js";
-import { admin } from "./api.js";
 import { shareOf } from "./chart.js";
 import { regionLink, storeLink } from "./insight.js";
-import { el, styled, table, tag } from "./page.js";
+import { part, query, values } from "./live.js";
+import { el, section, styled, table, tag } from "./page.js";
 import { clock, count, visible } from "./text.js";
-
-export const live = true;
 
 // The most that placement returns.
 const EVENTS_MAX = 1000;
@@ -20,24 +18,37 @@ const LANES = ["Leaders", "Regions", "Stores", "Other"];
 /** @param {ClusterEvent} event */
 function laneOf({ kind }) {
   if (kind === "ELECTION" || kind === "HANDOVER" || kind === "PLACEMENT_LEADER") return "Leaders";
-  if (kind === "SPLIT" || kind === "MERGE" || kind === "MOVE") return "Regions";
+  if (kind === "SPLIT" || kind === "MERGE" || kind === "MOVE" || kind === "OPERATOR_FAILED") return "Regions";
   return /^(STORE|PROXY)_/.test(kind) ? "Stores" : "Other";
 }
 
 /** The events of the chosen time. @param {string} [store_id] */
-export const readEvents = (store_id) => admin("Events", { period: period(), limit: EVENTS_MAX, store_id });
+export const readEvents = (store_id) => query("Events", { period: period(), limit: EVENTS_MAX, store_id });
 
-export async function show() {
+export function show() {
   const { store, lane } = address().query;
-  const [answer, { stores = [] }] = await Promise.all([readEvents(store), admin("StoreList")]);
+  const [answer, { stores = [] }] = values(readEvents(store), query("StoreList"));
   const events = (answer.events || []).filter((event) => !lane || laneOf(event) === lane);
   return [
     el("div", { class: "heading" }, el("h1", {}, "Events"), store && filter(titleOf(store, stores), "store"),
       choice("lane", [["", "All"], ...LANES.map((name) => [name, name])]), periodChoice()),
+    lostEvents(answer),
     paged(events, (page) => eventTable(page, stores)),
     omission(answer),
   ];
 }
+
+/** Says if the period begins before the oldest event that placement has. @param {EventsResponse} answer */
+export const lostEvents = ({ coverage = {} }) => Number(coverage.complete_from_ms) > Number(coverage.from_ms)
+  && el("p", { class: "note" }, `Events before ${clock(coverage.complete_from_ms)} are unknown: placement keeps them only in memory, and was started then.`);
+
+/** A section with the newest events of one kind, if there are any. @param {string} title @param {ClusterEvent["kind"]} kind @param {number} seconds */
+export const recentEvents = (title, kind, seconds) => part(() => {
+  // A limit drops the events of the most frequent kinds first.
+  const [{ events = [] }, { stores = [] }] = values(query("Events", { period: { seconds }, limit: 200 }), query("StoreList"));
+  const chosen = events.filter((event) => event.kind === kind);
+  return chosen.length > 0 && section(title, paged(chosen, (page) => eventTable(page, stores), { name: "events", length: 5 }));
+});
 
 /** @param {ClusterEvent[]} events @param {StoreState[]} stores */
 export const eventTable = (events, stores) => table([
@@ -46,7 +57,7 @@ export const eventTable = (events, stores) => table([
   ["", (event) => visible(event.text), "wide"],
   ["Region", (event) => regionLink(event.region_id)],
   ["Store", (event) => storeLink(event.store_id, stores)],
-], events, "No events in this period.", "cards");
+], events, "No events are recorded for this period.", "cards");
 
 /** Marks for a timeline. @param {import("./chart.js").Axis} axis @param {EventsResponse} answer */
 export function lanes(axis, answer) {
@@ -55,8 +66,8 @@ export function lanes(axis, answer) {
     const own = events.filter((event) => laneOf(event) === lane);
     return own.length > 0 && el("div", { class: "lane" }, el("span", {}, lane), marks(axis, own));
   });
-  const caption = el("figcaption", {}, el("b", {}, "Events"), !events.length && el("span", { class: "soft" }, "none"), omission(answer));
-  return el("figure", {}, caption, rows);
+  const caption = el("figcaption", {}, el("b", {}, "Events"), !events.length && el("span", { class: "soft" }, "none recorded"), omission(answer));
+  return el("figure", { "data-key": "events" }, caption, rows);
 }
 
 /** @param {import("./chart.js").Axis} axis @param {ClusterEvent[]} events */

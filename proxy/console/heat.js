@@ -1,10 +1,9 @@
 // Shows which keys are hot, and since when. Time runs to the right, keys downwards.
 
-import { admin } from "./api.js";
-import { el, styled, table } from "./page.js";
+import { address, choice } from "./address.js";
+import { query, screenState } from "./live.js";
+import { el, keyLabel, styled, table } from "./page.js";
 import { ago, bound, count, size } from "./text.js";
-
-export const live = true;
 
 // Maximum number of rows in the picture.
 const ROWS = 400;
@@ -14,35 +13,40 @@ const HOTTEST = 10;
 // Less than this is never shown as hot.
 const HOT_MIN = { ops_per_second: 1000, written_per_second: 1 << 20 };
 const MEASURES = { ops_per_second: "Operations per second", written_per_second: "Bytes written per second" };
+// The chosen one of `MEASURES`.
 let measure = "ops_per_second";
 
-export async function show(_, { redraw }) {
-  const { looks = [] } = await admin("Heat");
-  if (!looks.at(-1)?.spans) return el("p", {}, "No measurements yet. Try again in a minute.");
+export function show() {
+  const { looks = [] } = query("Heat").get();
+  if (!looks.at(-1)?.spans) return [el("h1", {}, "Heat"), el("p", {}, "No measurements yet. The first one is made within a minute.")];
+  measure = address().query.metric === "bytes" ? "written_per_second" : "ops_per_second";
   const starts = axis(looks);
-  const place = el("p", { class: "soft", "aria-live": "polite" }, "Hover over the heat map to see key ranges.");
-  const canvas = el("canvas", { width: looks.length, height: starts.length, role: "img",
+  // The pointer's place, as shares of the width and the height.
+  const state = screenState();
+  const hoverText = () => {
+    if (!state.pointer) return "Hover over the heat map to see key ranges.";
+    const [look, row] = [looks[indexAt(state.pointer.x, looks)], indexAt(state.pointer.y, starts)];
+    const at = spansOfRows(look, starts)[row];
+    return `${ago(look.seconds_ago)} ago, ${range(look, at)}: ${told(look.spans[at])}`;
+  };
+  const onpointermove = (/** @type {any} */ event) => {
+    const box = event.currentTarget.getBoundingClientRect();
+    state.pointer = { x: (event.clientX - box.left) / box.width, y: (event.clientY - box.top) / box.height };
+    document.getElementById("hovered").textContent = hoverText();
+  };
+  const canvas = el("canvas", { width: looks.length, height: starts.length, role: "img", onpointermove,
     "aria-label": `${MEASURES[measure]} by key and time; the table below lists the hottest keys` });
   const most = Math.max(HOT_MIN[measure], ...looks.map((look) => Math.max(...look.spans.map(heat))));
   paint(canvas, looks, starts, most);
-  canvas.addEventListener("pointermove", (event) => {
-    const box = canvas.getBoundingClientRect();
-    const look = looks[Math.min(looks.length - 1, Math.floor(((event.clientX - box.left) / box.width) * looks.length))];
-    const row = Math.min(starts.length - 1, Math.floor(((event.clientY - box.top) / box.height) * starts.length));
-    const at = spansOfRows(look, starts)[row];
-    place.textContent = `${ago(look.seconds_ago)} ago, ${range(look, at)}: ${told(look.spans[at])}`;
-  });
-  const choice = el("select", { "aria-label": "Metric", onchange: (event) => { measure = event.target.value; event.target.blur(); redraw(); } },
-    Object.entries(MEASURES).map(([value, text]) => el("option", { value, selected: value === measure }, text)));
   const newest = looks[looks.length - 1];
   const hottest = newest.spans.map((span, at) => ({ span, at })).filter(({ span }) => heat(span) > 0)
     .sort((a, b) => heat(b.span) - heat(a.span)).slice(0, HOTTEST);
   return [
-    el("div", { class: "heading" }, el("h1", {}, "Heat"), choice, legend(most)),
-    el("div", { class: "heat" }, keyLabels(starts), canvas, timeLabels(looks)), place,
+    el("div", { class: "heading" }, el("h1", {}, "Heat"), choice("metric", [["", "Operations"], ["bytes", "Bytes written"]]), legend(most)),
+    el("div", { class: "heat" }, keyLabels(starts), canvas, timeLabels(looks)), el("p", { id: "hovered", class: "soft" }, hoverText()),
     el("h2", {}, "Hottest now"),
     table([
-      ["Keys", ({ at }) => el("span", { class: "key" }, range(newest, at)), "wide"],
+      ["Keys", ({ at }) => keyLabel(range(newest, at)), "wide"],
       ["Regions", ({ span }) => count(span.regions), "number"],
       ["Operations/s", ({ span }) => count(span.ops_per_second), "number"],
       ["Written/s", ({ span }) => size(span.written_per_second), "number"],
@@ -51,6 +55,7 @@ export async function show(_, { redraw }) {
   ];
 }
 
+const indexAt = (share, list) => Math.max(0, Math.min(list.length - 1, Math.floor(share * list.length)));
 const heat = (span) => Number(span[measure] || 0);
 const told = (span) => `${count(span.ops_per_second)} operations and ${size(span.written_per_second)} written per second`;
 const raw = (span) => atob(span.start || "");

@@ -2,7 +2,7 @@
 
 import { titleOf } from "./actions.js";
 import { link } from "./address.js";
-import { el } from "./page.js";
+import { el, keyLabel } from "./page.js";
 import { clock, count, fromBase64, keyText, visible } from "./text.js";
 
 export const HIDDEN = "(hidden)";
@@ -25,7 +25,7 @@ export function suspectList(suspects, stores) {
   return suspects.length > 0 && el("div", { class: "suspects" }, suspects.map((suspect) => {
     const [name, href] = culprit(suspect, stores);
     const title = suspect.may_be_cpu ? "Slow network or CPU" : SUSPECTS[suspect.kind] || "Suspect";
-    return el("a", { class: "suspect", href }, el("b", {}, title), " ", el("span", { class: "key" }, name),
+    return el("a", { class: "suspect", href }, el("b", {}, title), " ", keyLabel(name),
       el("span", { class: "evidence" }, suspect.evidence));
   }));
 }
@@ -58,7 +58,7 @@ export const clientLink = ({ client, user }, when) => client
 /** @param {string} name In base64. @param {import("./address.js").Choices} [when] */
 export function prefixLink(name, when) {
   const prefix = keyText(fromBase64(name));
-  return prefix && el("a", { class: "key", href: link("load", { prefix, ...when }) }, prefixTitle(prefix));
+  return prefix && keyLabel(prefixTitle(prefix), link("load", { prefix, ...when }));
 }
 
 /** Says what an answer lacks. @param {{coverage?: Coverage, redacted?: boolean}} answer */

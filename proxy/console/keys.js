@@ -1,57 +1,76 @@
-// Lists keys, page by page. `value` shows a single one.
+// Lists keys by prefix like the files of a directory, page by page. `value.js` shows a single key.
 
-import { rights } from "./api.js";
-import { el, later, table } from "./page.js";
-import { countKeys, firstKeys } from "./scan.js";
-import { behind, count, counted, fromBase64, keyBytes, keyText } from "./text.js";
-import * as value from "./value.js";
+import { address, choice, filter, folderLink, pageLink, valueLink } from "./address.js";
+import { create } from "./edit.js";
+import { part, reading, redraw, screenState } from "./live.js";
+import { el, keyLabel, searchForm, table } from "./page.js";
+import { ownRanges, readsEverything, rights } from "./rights.js";
+import { Cursor, countKeys, folderOf } from "./scan.js";
+import { behind, clock, comparable, count, counted, fromBase64, keyBytes, keyText, leaseText } from "./text.js";
+import { breadcrumbs, showValue } from "./value.js";
 
 const PAGE = 100;
 
-// The path is a prefix or, after a "=", a single key. Further lines are the first key of the page, and the end of a range that is not a
-// prefix.
-export async function show(path, page) {
-  if (path.startsWith("=")) return value.show(keyBytes(path.slice(1)), page);
-  const allowed = path ? null : await rights();
-  if (allowed) return own(allowed);
-  const [prefix, from, to] = path.split("\n");
-  const first = keyBytes(from || prefix || "\\x00");
-  const end = to ? keyBytes(to) : prefix ? behind(keyBytes(prefix)) : Uint8Array.of(0);
-  const { kvs, count: left, isCounted } = await firstKeys(first, end, { limit: PAGE + 1, keys_only: true }, page.isShown);
-  const total = (keys) => `${counted(keys, "key")}${from ? " from this page onward" : ""}`;
-  const countAll = () => note.replaceChildren(later(countKeys(first, end, page.isShown).then(total)).place);
-  const note = el("div", { class: "row soft" }, isCounted ? total(left) : [`At least ${total(left)}`, el("button", { onclick: countAll }, "Count")]);
+/** @typedef {{name: Uint8Array, kv?: any}} Row A key, or without `kv` a folder. */
+
+/** @param {string} path A prefix or, after a "=", a single key. */
+export function show(path) {
+  if (path.startsWith("=")) return showValue(keyBytes(path.slice(1)));
+  const { from, to, view } = address().query;
+  const find = (/** @type {string} */ text) => folderLink(keyText(keyBytes(text)), { view });
+  const canWrite = rights().peek()?.some((right) => right.writes);
   return [
-    search(prefix),
-    note,
-    table([
-      ["Key", (kv) => el("a", { class: "key", href: link(`=${keyText(fromBase64(kv.key))}`) }, keyText(fromBase64(kv.key))), "wide"],
-      ["Version", (kv) => count(kv.version), "number"],
-      ["Mod revision", (kv) => count(kv.mod_revision), "number"],
-      ["Lease", (kv) => (kv.lease && kv.lease !== "0" ? BigInt(kv.lease).toString(16) : "")],
-    ], kvs.slice(0, PAGE), "No keys have this prefix."),
-    kvs.length > PAGE && el("p", {}, el("a", { href: link([prefix, keyText(fromBase64(kvs[PAGE].key)), to || ""].join("\n")) }, "Next keys")),
+    el("div", { class: "heading" }, el("h1", {}, "Keys"), to && filter(`before ${to}`, "from", "to"), choice("view", [["", "Folders"], ["flat", "All keys"]])),
+    searchForm({ name: "prefix", value: path, hint: "Key prefix" }, find,
+      canWrite && el("button", { type: "button", onclick: () => create(path) }, "New key")),
+    part(() => (path || from || readsEverything() ? listing(keyBytes(path)) : ownRanges("keys")), () => ownRanges("keys")),
   ];
 }
 
-const link = (path) => `#/keys/${encodeURIComponent(path)}`;
-
-function search(prefix) {
-  const find = (event) => {
-    event.preventDefault();
-    location.hash = link(event.target.elements.prefix.value.replace(/^=/, "\\x3d"));
+/** @param {Uint8Array} prefix */
+function listing(prefix) {
+  const { from, to, view } = address().query;
+  const start = from && comparable(keyBytes(from)) > comparable(prefix) ? keyBytes(from) : prefix;
+  const end = to && !prefix.length ? keyBytes(to) : behind(prefix);
+  const { rows, keys, isCounted } = reading(["keys", keyText(prefix), from, to, view],
+    (signal) => readPage(new Cursor(start, end, signal), view === "flat" ? null : prefix), "costly").get();
+  const total = (/** @type {number} */ number) => `${counted(number, "key")}${from && !to ? " from this page onward" : ""}`;
+  const state = screenState();
+  const countAll = () => {
+    const countedAt = Date.now();
+    state.count = () => `${total(reading(["count", countedAt], (signal) => countKeys(start, end, signal), "once").get())} at ${clock(countedAt)}`;
+    redraw();
   };
-  return el("form", { class: "row", onsubmit: find },
-    el("input", { name: "prefix", value: prefix, placeholder: "Key prefix", "aria-label": "Key prefix" }), el("button", {}, "Show"));
+  // Names are relative to the folder.
+  const cut = view === "flat" ? 0 : prefix.lastIndexOf(0x2f) + 1;
+  const label = (/** @type {Row} */ { name, kv }) => keyLabel(keyText(name.length > cut ? name.subarray(cut) : name),
+    kv ? valueLink(keyText(name)) : folderLink(keyText(name)));
+  return el("div", { class: "pages" },
+    el("div", { class: "row soft" }, prefix.length > 0 && breadcrumbs(prefix),
+      isCounted ? el("span", {}, total(keys)) : [state.count ? part(state.count) : el("span", {}, `At least ${total(keys)}`), el("button", { onclick: countAll }, "Count")]),
+    table([
+      ["Name", (row) => [el("i", { class: row.kv ? "file" : "folder", role: "img", "aria-label": row.kv ? "Key" : "Folder" }), label(row)], "wide"],
+      ["Version", ({ kv }) => kv && count(kv.version), "number"],
+      ["Mod revision", ({ kv }) => kv && count(kv.mod_revision), "number minor"],
+      ["Lease", ({ kv }) => kv?.lease && keyLabel(leaseText(kv.lease)), "minor"],
+    ], rows.slice(0, PAGE), "No keys have this prefix."),
+    rows.length > PAGE && el("div", { class: "row" }, pageLink("Next keys", { from: keyText(rows[PAGE].name) })));
 }
 
-// Users who may not read everything first see the ranges that they may use.
-function own(allowed) {
-  return [search(""), el("p", {}, "Your roles grant access to these keys:"), table([
-    ["Keys", ({ key, end }) => {
-      const [first, last] = [key, end].map((bound) => keyText(fromBase64(bound)));
-      return el("a", { class: "key", href: link(end ? `\n${first}\n${last}` : `=${first}`) }, end ? `${first} to ${last}` : first);
-    }, "wide"],
-    ["", ({ reads, writes }) => [reads && "read", writes && "write"].filter(Boolean).join(", ")],
-  ], allowed, "Your roles do not grant access to any keys.")];
+/** One row more than a page has. @param {Cursor} cursor @param {Uint8Array | null} prefix Keys further below it are grouped in folders. */
+async function readPage(cursor, prefix) {
+  /** @type {Row[]} */
+  const rows = [];
+  do {
+    let previous = null;
+    for (const kv of await cursor.page(PAGE + 1, true)) {
+      const key = fromBase64(kv.key);
+      const folder = prefix && folderOf(key, prefix);
+      if (!folder) rows.push({ name: key, kv });
+      else if (!previous || comparable(previous) !== comparable(folder)) rows.push({ name: folder });
+      previous = folder;
+    }
+    if (previous && cursor.position) cursor.skip(previous);
+  } while (cursor.position && rows.length <= PAGE);
+  return { rows, keys: cursor.count, isCounted: cursor.isCounted };
 }

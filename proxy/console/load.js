@@ -1,13 +1,11 @@
 // Shows who causes the load: the busiest clients, users, prefixes, keys and watches; or all about one client, key or prefix.
 
-import { address, link, paged, period, periodChoice } from "./address.js";
-import { admin } from "./api.js";
+import { address, folderLink, link, paged, period, periodChoice, valueLink } from "./address.js";
 import { HIDDEN, clientLink, clientName, gaps, prefixLink, prefixTitle, suspectList } from "./insight.js";
-import { bar, el, facts, section, table } from "./page.js";
+import { query, values } from "./live.js";
+import { bar, el, facts, keyLabel, section, table } from "./page.js";
 import { REQUESTS_MAX, slowTable } from "./slow.js";
-import { clock, fromBase64, keyText, percent, rangeText, rate, size, visible } from "./text.js";
-
-export const live = true;
+import { clock, comparable, fromBase64, keyBytes, keyText, percent, rangeText, rate, size, visible } from "./text.js";
 
 const PERIODS = [["", "30 s"], ["300", "5 min"], ["900", "15 min"], ["3600", "1 h"]];
 const ROWS = 10;
@@ -21,33 +19,34 @@ const perSecond = ({ coverage }, sum) => (1000 * Number(sum || 0)) / Math.max(1,
 /** @param {LoadResponse} answer @param {LoadSource} source */
 const loadPercent = ({ sources }, { cost }) => (100 * Number(cost || 0)) / Number(sources?.total?.cost || 1);
 
-export async function show() {
+export function show() {
   const { client, user, key, prefix } = address().query;
   if (client || key || prefix) return showOne({ client, user, key, prefix });
-  const answer = await admin("Load", { period: period() });
+  const answer = query("Load", { period: period() }).get();
   return [heading("Load by source"), gaps(answer), figures(answer, answer.sources?.total), lists(answer, answer.sources || {}),
     el("p", { class: "note" }, "Estimated from a sample. Shares are weighted by cost, so a large range read counts more than a get. "
       + "The console's own requests are excluded.")];
 }
 
 /** @param {{client?: string, user?: string, key?: string, prefix?: string}} subject A client with its user, a key, or a prefix. */
-async function showOne({ client, user, key, prefix }) {
-  const [answer, { suspects = [] }, { requests = [], omitted }, { stores = [] }] = await Promise.all([
-    admin("Load", { period: period() }), admin("Calls", { period: { seconds: 10 } }),
-    admin("SlowRequests", { period: period(), limit: REQUESTS_MAX }), admin("StoreList")]);
+function showOne({ client, user, key, prefix }) {
+  const [answer, { suspects = [] }, { requests = [], omitted }, { stores = [] }] = values(
+    query("Load", { period: period() }), query("Calls", { period: { seconds: 10 } }),
+    query("SlowRequests", { period: period(), limit: REQUESTS_MAX }), query("StoreList"));
+  const wanted = comparable(keyBytes(key || prefix || ""));
   const { clients = [], users = [], prefixes = [], keys = [], watches = [] } = answer.sources || {};
   const isAbout = (/** @type {{client?: string, user?: string, key?: string}} */ one) => {
     if (client) return one.client === client && (one.user || "") === (user || "");
-    return key ? keyText(fromBase64(one.key)) === key : keyText(fromBase64(one.key)).startsWith(prefix);
+    return key ? atob(one.key || "") === wanted : atob(one.key || "").startsWith(wanted);
   };
-  const source = client ? clients.find(isAbout) : (key ? keys : prefixes).find((one) => keyOf(one) === (key || prefix));
-  const keysPath = key ? `=${key}` : prefix?.replace(/^\\x00$/, "").replace(/^=/, "\\x3d");
+  const source = client ? clients.find(isAbout) : (key ? keys : prefixes).find((one) => atob(one.name || "") === wanted);
+  const keysLink = key ? valueLink(key) : prefix && folderLink(wanted === "\0" ? "" : prefix);
   return [
-    heading(client ? "Client " : key ? "Key " : "Prefix ", el("span", { class: "key" }, client ? clientName({ client, user }) : visible(key || prefixTitle(prefix)))),
+    heading(client ? "Client " : key ? "Key " : "Prefix ", keyLabel(client ? clientName({ client, user }) : prefixTitle(keyText(keyBytes(key || prefix))))),
     suspectList(suspects.filter(isAbout), stores),
     gaps(answer),
     source ? figures(answer, source) : el("p", {}, "Not among the top sources of load in this period."),
-    el("div", { class: "row links" }, keysPath && el("a", { href: `#/keys/${encodeURIComponent(keysPath)}` }, key ? "Show value" : "Show keys"),
+    el("div", { class: "row links" }, keysLink && el("a", { href: keysLink }, key ? "Show value" : "Show keys"),
       el("a", { href: link("load", chosenTime()) }, "All sources of load")),
     client ? lists(answer, { users: users.filter(isAbout), prefixes: prefixes.filter(isAbout), keys: keys.filter(isAbout), watches: watches.filter(isAbout) })
       : lists(answer, { clients: clients.filter((one) => (source?.conflicts && one.conflicts) || (one.client === source?.client && one.user === source?.user)) }, "Likely clients"),
@@ -77,14 +76,14 @@ const figures = (answer, source = {}) => facts([
 
 /** A table for each list that is not empty. @param {LoadResponse} answer @param {LoadSources} sources */
 function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle = "Clients") {
-  const keyLink = (/** @type {string} */ text, /** @type {string} */ href) => text && el("a", { class: "key", href }, text);
+  const keyLink = (/** @type {string} */ text, /** @type {string} */ href) => text && keyLabel(text, href);
   /** @type {[string, string, LoadSource[], (source: LoadSource) => unknown][]} */
   const kinds = [
     [clientsTitle, "clients", clients, (source) => clientLink(source, chosenTime())],
     ["Users", "users", users, (source) => visible(nameOf(source))],
     ["Prefixes", "prefixes", prefixes, (source) => prefixLink(source.name, chosenTime())],
     ["Written keys", "keys", keys, (source) => keyLink(keyOf(source), link("load", { key: keyOf(source), ...chosenTime() }))],
-    ["Watches", "watches", watches, (source) => source.name && el("span", { class: "key" }, rangeText(source.name, source.range_end))],
+    ["Watches", "watches", watches, (source) => source.name && keyLabel(rangeText(source.name, source.range_end))],
   ];
   return kinds.map(([title, name, rows = [], label]) => rows.length > 0 && section(title, paged(rows, (page) => table([
     ["", (source) => label(source) || (source.hidden ? HIDDEN : "(none)"), "wide name"],

@@ -137,7 +137,7 @@ function zoomLink(rows) {
 /** @param {StoreState} store @param {Column[]} columns */
 function storeLabel(store, columns) {
   const sum = (/** @type {keyof Cell} */ what) => counted(columns.reduce((all, { cells }) => all + (cells.get(store.store.id)?.[what] || 0), 0), what);
-  return el("div", { class: "store" }, el("div", {}, storeLink(store.store.id, [store]), " ", stateOf(store)),
+  return el("div", { class: "store" }, el("div", { class: "name" }, storeLink(store.store.id, [store]), el("span", {}, stateOf(store))),
     el("div", { class: "detail" }, `${sum("replica")}, ${sum("leader")}`));
 }
 

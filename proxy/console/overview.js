@@ -2,60 +2,34 @@
 
 import { title } from "./actions.js";
 import { paged, period } from "./address.js";
-import { Refusal, admin, etcd, get } from "./api.js";
+import { read } from "./api.js";
 import { callCharts } from "./calls.js";
 import { readEvents } from "./events.js";
 import { clientLink, prefixLink, suspectList } from "./insight.js";
-import { el, facts, later, section, table, tag } from "./page.js";
-import { ago, count, counted, size, visible } from "./text.js";
+import { part, query, reading, values } from "./live.js";
+import { placementMembers } from "./members.js";
+import { el, facts, section, table, tag } from "./page.js";
+import { count, counted, duration, size, visible } from "./text.js";
 
-export const live = true;
+export const show = () => part(forAdministrators, forEverybody);
 
 // Any placement member reports the health of the cluster. Only the leader has the rest, so without one it comes late, or not at all.
-export async function show(_, { awaitBriefly }) {
-  // Sent first: a browser has six requests in progress at most, and without a leader the others wait.
-  const asking = admin("Health");
-  const [listing, calls] = [admin("StoreList"), admin("Calls", { period: period() })];
-  const [figures, served] = [later(readFigures(listing)), later(readServed())];
-  const hour = later(Promise.all([calls, readEvents()]).then((answers) => callCharts(...answers)));
-  let health;
-  try {
-    health = await asking;
-  } catch (error) {
-    if (error instanceof Refusal && error.isForbidden) return forEverybody();
-    throw error;
-  }
-  const { members = [] } = health;
-  const top = el("div", {}, verdict(health));
-  // `figures` and `hour` show the errors of these two.
-  const done = Promise.allSettled([calls, listing]).then(([found, listed]) => {
-    if (found.status === "rejected" || !found.value.suspects) return;
-    const stores = listed.status === "fulfilled" ? listed.value.stores : [];
-    top.replaceChildren(el("div", {}, verdict(health, suspectList(found.value.suspects, stores))));
-  });
-  await awaitBriefly(figures, served, hour, { done });
+function forAdministrators() {
+  const health = query("Health").get();
+  const [listing, calls] = [query("StoreList"), query("Calls", { period: period() })];
+  const suspects = suspectList(calls.peek()?.suspects || [], listing.peek()?.stores || []);
   return [
-    top,
-    figures.place,
-    hour.place,
+    verdict(health, suspects),
+    part(() => figures(...values(listing, query("Status"), query("Balance")))),
+    part(() => callCharts(...values(calls, readEvents()))),
     health.tolerance && section("Fault tolerance", el("p", {}, visible(`The cluster ${health.tolerance.summary}.`))),
     health.replica_check && section("Replica consistency check", el("p", {}, comparison(health.replica_check))),
-    el("h2", {}, "Placement members"),
-    table([
-      ["Name", (member) => visible(member.name)],
-      ["Address", (member) => member.peer_addr],
-      ["", (member) => member.silent ? tag("unreachable", "error") : member.leads ? tag("leader", "good") : tag("follower")],
-      ["", (member) => member.silent || (member.lags && "raft log is lagging") || (member.learns && "learner, not yet voting")
-        || (!member.votes && "has lost its data or not joined yet"), "wide"],
-    ], members),
-    el("h2", {}, "Client endpoints"),
-    served.place,
+    placementMembers(health),
   ];
 }
 
-/** @param {Promise<StoreListResponse>} listing */
-async function readFigures(listing) {
-  const [{ stores = [] }, status, balance] = await Promise.all([listing, admin("Status"), admin("Balance")]);
+/** @param {StoreListResponse} listing @param {StatusResponse} status @param {BalanceResponse} balance */
+function figures({ stores = [] }, status, balance) {
   const there = stores.filter((store) => store.state !== "removed");
   const sum = (of) => there.reduce((all, store) => all + Number(of(store) || 0), 0);
   // Not a sum: the fullest store refuses puts, however much room others have.
@@ -69,14 +43,6 @@ async function readFigures(listing) {
     ["revision", count(status.revision)],
     ["running operators", count(balance.operators)],
   ]);
-}
-
-async function readServed() {
-  const { members = [] } = await etcd("cluster/member/list");
-  return paged(members, (page) => table([
-    ["Name", (member) => visible(member.name)],
-    ["Endpoints", (member) => visible((member.clientURLs || []).join(", ")), "wide"],
-  ], page), { name: "endpoints", length: 10 });
 }
 
 /** @param {ReplicaCheck} check */
@@ -95,7 +61,7 @@ function verdict(health, suspects) {
   const findings = [...(health.notices || []).filter((one) => TITLES[one.kind]), ...health.findings || []];
   const list = (rows, noun) => rows.length ? [
     el("h2", {}, counted(rows.length, noun)),
-    paged(rows, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => visible(one.text), "wide"]], page),
+    paged(rows, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => visible(one.text), "wide"]], page, "", "cards"),
       { name: "findings", length: 5 }),
   ] : [];
   if (!findings.length) {
@@ -119,12 +85,15 @@ function verdict(health, suspects) {
 }
 
 // Users without further rights still see whether requests are served.
-async function forEverybody() {
-  const begun = performance.now();
-  const { health, reason } = JSON.parse((await get("/health")).text);
+function forEverybody() {
+  const { health, reason, micros } = reading(["/health"], async (signal) => {
+    const begun = performance.now();
+    const { text } = await read("/health", { signal });
+    return { ...JSON.parse(text), micros: 1000 * (performance.now() - begun) };
+  }).get();
   const isWell = health === "true";
   return el("section", { class: `verdict ${isWell ? "good" : "error"}` },
     el("h1", {}, isWell ? "Cluster is serving requests" : "Cluster is not serving requests"),
-    el("p", {}, isWell ? `A read took ${ago((performance.now() - begun) / 1000)}. ` : `${reason}. `,
+    el("p", {}, isWell ? `A read took ${duration(micros)}. ` : `${reason}. `,
       el("a", { href: "#/keys" }, "Your keys")));
 }

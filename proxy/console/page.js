@@ -1,17 +1,19 @@
 // Building blocks of pages. Data is always inserted as text, never as markup.
 
+import { escaped, visible } from "./text.js";
+
 /**
- * Creates an element: `el("a", { href: "#/" }, "text", other)`. Attributes that start with "on" are event listeners.
+ * Creates an element: `el("a", { href: "#/" }, "text", other)`. Attributes that start with "on" are event handlers (see `patch.js`).
  * @template {keyof HTMLElementTagNameMap} Name @param {Name} name
  */
 export function el(name, attributes = {}, ...children) {
   const element = document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) {
-    if (key.startsWith("on")) element.addEventListener(key.slice(2), value);
+    if (key.startsWith("on")) element[key] = value;
     else if (value === true) element.setAttribute(key, "");
     else if (value !== false && value != null) element.setAttribute(key, value);
   }
-  element.append(...children.flat().filter((child) => child != null && child !== false));
+  element.append(...children.flat(Infinity).filter((child) => child != null && child !== false && child !== ""));
   return element;
 }
 
@@ -27,28 +29,60 @@ export function styled(element, styles) {
 /** @template Row @typedef {[title: string | Element, content: (row: Row) => unknown, kind?: string]} Column */
 
 /**
- * Without any title there is no header. With the layout "cards", each row becomes a card on a narrow screen.
+ * Without any title there is no header. With the layout "cards", each row becomes a card on a narrow screen. The text of its
+ * first cell identifies a row across refreshes.
  * @template Row @param {Column<NoInfer<Row>>[]} columns @param {Row[]} rows
  */
 export function table(columns, rows, nothing = "None", layout = "") {
   if (!rows.length) return el("p", { class: "soft" }, nothing);
-  const cells = (row) => columns.map(([title, content, kind]) => el("td", { class: kind, "data-title": (layout && title) || null }, content(row)));
+  const cells = (row) => columns.map(([title, content, kind]) => el("td", { class: kind, "data-title": (layout && (title instanceof Element ? title.textContent : title)) || null }, content(row)));
+  const line = (row) => {
+    const drawn = cells(row);
+    return el("tr", { "data-key": drawn[0].textContent }, drawn);
+  };
   return el("div", { class: `table ${layout}`, tabindex: "0" }, el("table", {},
     columns.some(([title]) => title) && el("thead", {}, el("tr", {}, columns.map(([title, , kind]) => el("th", { class: kind }, title)))),
-    el("tbody", {}, rows.map((row) => el("tr", {}, cells(row))))));
+    el("tbody", {}, rows.map(line))));
 }
 
-export const section = (title, ...content) => el("section", {}, el("h2", {}, title), content);
+/** @param {string} title @param {...unknown} content */
+export const section = (title, ...content) => el("section", { "data-key": title }, el("h2", {}, title), content);
 
-/** A part of the page that is filled with the result of `reading`, or with its error, as soon as that is available. */
-export function later(reading) {
-  const place = el("div", {}, el("p", { class: "soft" }, "Loading ..."));
-  const done = reading.then((found) => place.replaceChildren(found),
-    (error) => place.replaceChildren(el("p", { class: "soft" }, `Not available: ${error.message}`)));
-  return { place, done };
+// A word in a script that runs from right to left.
+const RIGHT_TO_LEFT = /([\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufefc\u{10800}-\u{10fff}\u{1e800}-\u{1efff}]+)/u;
+
+/**
+ * A key's text, or a link to `href`. Its words stay in the order of their bytes, whatever their direction. Its tooltip has the bytes, for
+ * characters that the browser's fonts lack.
+ * @param {string} text @param {string} [href]
+ */
+export const keyLabel = (text, href) => el(href ? "a" : "span",
+  { class: "key", href, title: /[^ -~]/.test(text) && text.replace(/[^ -~]+/g, escaped) },
+  text.split(RIGHT_TO_LEFT).map((piece, at) => (at % 2 ? el("bdi", {}, piece) : piece)));
+
+/**
+ * A search field with a button. If `find` throws, the field keeps its text.
+ * @param {{name: string, value: string, hint: string}} field @param {(text: string) => string} find Returns the new address.
+ * @param {...unknown} controls
+ */
+export function searchForm({ name, value, hint }, find, ...controls) {
+  const onsubmit = (/** @type {any} */ event) => {
+    event.preventDefault();
+    try {
+      location.hash = find(event.currentTarget.elements[name].value);
+    } catch (error) {
+      say(error.message);
+    }
+  };
+  return el("form", { class: "row", onsubmit },
+    el("input", { name, value, "data-key": value, "aria-label": hint, placeholder: hint, autocapitalize: "off", spellcheck: "false" }),
+    el("button", {}, "Show"), controls);
 }
 
 export const tag = (text, kind = "") => el("span", { class: `tag ${kind}` }, text);
+
+/** A finding of the health check, or a risk of an order. @param {{severity?: string, text?: string}} finding */
+export const findingLine = ({ severity, text }) => el("p", { class: "finding" }, tag(severity, severity), " ", visible(text));
 
 export const facts = (list) => el("div", { class: "facts" },
   list.map(([name, value]) => el("div", {}, el("b", {}, value), el("span", { class: "soft" }, name))));
@@ -65,30 +99,4 @@ export function say(text) {
   document.getElementById("said").textContent = text;
   clearTimeout(silence);
   silence = setTimeout(() => say(""), text ? 8000 : 0x7fffffff);
-}
-
-// Opens a dialog. `fields` are elements with a name; `act` gets their values. If it throws, the dialog stays open and shows the error.
-export function ask(title, text, fields, verb, act, danger = false) {
-  return new Promise((done) => {
-    const wrong = el("p", { class: "tag error", role: "alert", hidden: true });
-    const go = el("button", { class: danger ? "danger" : "main" }, verb);
-    const form = el("form", { method: "dialog" }, el("h1", {}, title), text && el("p", {}, text),
-      fields.map(([name, field]) => el("label", {}, name, field)), wrong,
-      el("div", { class: "end" }, el("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), go));
-    const dialog = el("dialog", { onclose: () => { dialog.remove(); done(); } }, form);
-    form.addEventListener("submit", async (event) => {
-      event.preventDefault();
-      go.disabled = true;
-      try {
-        await act(Object.fromEntries(new FormData(form)));
-        dialog.close();
-      } catch (error) {
-        wrong.textContent = error.message;
-        wrong.hidden = false;
-      }
-      go.disabled = false;
-    });
-    document.body.append(dialog);
-    dialog.showModal();
-  });
 }

@@ -2,13 +2,11 @@
 
 import { titleOf } from "./actions.js";
 import { address, changed, choice, filter, minuteAround, paged, period, periodChoice } from "./address.js";
-import { admin } from "./api.js";
 import { swatch } from "./chart.js";
 import { HIDDEN, clientLink, gaps, regionLink, storeLink } from "./insight.js";
-import { el, styled, table, tag } from "./page.js";
+import { query, values } from "./live.js";
+import { el, keyLabel, styled, table, tag } from "./page.js";
 import { clock, count, duration, percent, rangeText, size, visible } from "./text.js";
-
-export const live = true;
 
 // The most that placement returns.
 export const REQUESTS_MAX = 1000;
@@ -27,10 +25,10 @@ const PHASES = {
   proxy_us: "other time in the proxy",
 };
 
-export async function show() {
+export function show() {
   const { store, method, order } = address().query;
-  const [answer, { stores = [] }] = await Promise.all([
-    admin("SlowRequests", { period: period(), limit: REQUESTS_MAX, store_id: store, method, slowest_first: order === "slowest" }), admin("StoreList")]);
+  const [answer, { stores = [] }] = values(
+    query("SlowRequests", { period: period(), limit: REQUESTS_MAX, store_id: store, method, slowest_first: order === "slowest" }), query("StoreList"));
   const { requests = [], omitted } = answer;
   const methods = [...new Set(requests.map((request) => request.method))].sort();
   return [
@@ -51,13 +49,13 @@ export const slowTable = (requests, stores) => table([
   ["Method", ({ method, code }) => [method, code !== "OK" && el("div", {}, tag(code, "error"))]],
   ["Duration", (request) => el("b", {}, duration(request.took_us)), "number"],
   ["Breakdown", spentOn, "phases"],
-  ["Keys", (request) => [el("span", { class: "key" }, request.hidden ? HIDDEN : rangeText(request.key, request.range_end), request.is_key_cut && " (truncated)"),
+  ["Keys", (request) => [keyLabel(request.hidden ? HIDDEN : rangeText(request.key, request.range_end)), request.is_key_cut && " (truncated)",
     Number(request.response_keys) > 1 && detail(`${count(request.response_keys)} keys, ${size(request.response_bytes)}`)], "wide"],
   ["Client", (request) => [clientLink(request, minuteAround(Number(request.unix_ms))),
     detail(`via ${visible(request.reporter)}`)]],
   ["Waited for", (request) => [storeLink(request.store_id, stores),
     detail(regionLink(request.region_id), request.region_requests > 1 && ` (slowest of ${count(request.region_requests)})`)]],
-], requests, "No slow requests in this period.", "cards");
+], requests, "No slow requests are recorded for this period.", "cards");
 
 /** @param {...unknown} content */
 const detail = (...content) => el("div", { class: "detail" }, content);

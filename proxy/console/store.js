@@ -2,33 +2,36 @@
 
 import * as actions from "./actions.js";
 import { link, period, periodChoice } from "./address.js";
-import { Refusal, admin } from "./api.js";
+import { Refusal } from "./api.js";
 import { axisOf, stepsOf, timeline } from "./chart.js";
-import { eventTable, lanes, readEvents } from "./events.js";
+import { eventTable, lanes, lostEvents, readEvents } from "./events.js";
 import { storeLink, suspectList } from "./insight.js";
-import { bar, el, facts, later, section, table, tag } from "./page.js";
+import { part, query, values } from "./live.js";
+import { bar, el, facts, section, table, tag } from "./page.js";
 import { slowTable } from "./slow.js";
 import { ago, count, counted, duration, percent, size, visible } from "./text.js";
 
 // Slow requests and events that are shown here.
 const ROWS = 5;
 
-/** @param {string} id @param {import("./main.js").Page} page */
-export async function showStore(id, { redraw }) {
-  const listing = admin("StoreList");
-  const hour = later(readHour(id, listing));
-  const [{ stores = [] }, { settings = [] }] = await Promise.all([listing, admin("SchedulerList"), hour.done]);
+// The admin API lists an eviction of leaders as this label.
+const EVICTION = "evict-leaders=true";
+
+/** @param {string} id */
+export function showStore(id) {
+  const { stores = [], gathering } = query("StoreList").get();
   const store = stores.find((one) => one.store.id === id);
-  if (!store) throw new Refusal(`Store s${id} does not exist.`, 5);
-  const replicas = Number(settings.find((setting) => setting.name === "replicas").value);
+  if (!store) throw new Refusal(`store s${id} does not exist.`, 5);
   return [
-    el("div", { class: "heading" }, el("h1", {}, actions.title(store), " ", stateOf(store)),
-      store.state !== "removed" && buttons(store, stores.filter((one) => one.state !== "removed"), replicas, redraw), periodChoice()),
+    el("div", { class: "heading" }, el("h1", {}, actions.title(store), " ", stateOf(store)), store.state !== "removed" && buttons(store), periodChoice()),
+    store.drain && drainProgress(store.drain),
+    isEvicting(store) && el("p", {}, "Its leaders are evicted until ", el("code", {}, `braid admin store evict-leaders s${id} --stop`), "."),
+    gathering && el("p", { class: "sentence" }, visible(`${gathering}.`)),
     el("div", { class: "row soft" }, el("span", {}, visible(store.store.peer_addr)), el("span", {}, `version ${visible(store.store.version) || "unknown"}`),
       labelsOf(store).map((label) => tag(label)),
-      el("a", { href: link("regions", { store: id }) }, `${counted(store.replicas, "replica")}, ${counted(store.leaders, "leader")}`),
+      el("a", { href: link("regions", { store: id }) }, `${counted(store.replicas, "replica")}, ${counted(leadersOf(store), "leader")}`),
       el("span", {}, `${size(store.stats?.used_bytes)} of data, ${size(store.stats?.available_bytes)} free`)),
-    hour.place,
+    part(() => lastHour(id, stores)),
   ];
 }
 
@@ -36,27 +39,42 @@ export async function showStore(id, { redraw }) {
 export const labelsOf = ({ store }) => (store.labels || []).map(({ key, value = "" }) => visible(`${key}=${value}`)).sort();
 
 /** @param {StoreState} store */
+const isEvicting = (store) => labelsOf(store).includes(EVICTION);
+
+/** Until its regions have elected other leaders, placement counts them for a store that is down. @param {StoreState} store */
+export const leadersOf = (store) => (store.state === "up" && store.leaders) || 0;
+
+/** @param {DrainProgress} drain */
+function drainProgress({ replicas_left, waits_for, seconds_left }) {
+  if (!replicas_left) return el("p", {}, "The drain has finished. The store can be stopped and removed.");
+  if (waits_for) return el("p", { class: "problem" }, visible(`The drain is waiting: ${waits_for}.`));
+  return el("p", {}, `${counted(replicas_left, "replica")} still to be moved`, seconds_left && `, which takes about ${ago(seconds_left)}`, ".");
+}
+
+/** @param {StoreState} store */
 export function stateOf(store) {
   if (store.state === "removed") return [tag("removed")];
   return [
     store.state === "up" ? tag("up", "good") : tag(`${store.state} for ${ago(store.seconds_since_heartbeat)}`, "error"),
     store.stats?.full && [" ", tag("full", "error")],
-    store.drain && [" ", tag(`draining, ${count(store.drain.replicas_left)} left`, "warning")],
+    store.drain && [" ", store.drain.replicas_left
+      ? tag(`${store.drain.waits_for ? "drain waiting" : "draining"}, ${count(store.drain.replicas_left)} left`, "warning") : tag("drained")],
+    isEvicting(store) && [" ", tag("leaders evicted", "warning")],
   ].flat().filter(Boolean);
 }
 
-/** @param {StoreState} store @param {StoreState[]} stores @param {number} replicas @param {() => void} redraw */
-const buttons = (store, stores, replicas, redraw) => [
-  store.drain ? el("button", { onclick: () => actions.keep(store, redraw) }, "Stop draining")
-    : el("button", { onclick: () => actions.drain(store, stores, replicas, redraw) }, "Drain"),
-  (store.state !== "up" || !store.replicas) && el("button", { class: "danger", onclick: () => actions.remove(store, redraw) }, "Remove"),
+/** @param {StoreState} store */
+const buttons = (store) => [
+  store.state === "up" && el("button", { "data-key": "stop", onclick: () => actions.canStop(store) }, "Can it be stopped?"),
+  store.drain ? el("button", { onclick: () => actions.keep(store) }, "Stop draining") : el("button", { onclick: () => actions.drain(store) }, "Drain"),
+  (store.state !== "up" || !store.replicas) && el("button", { class: "danger", onclick: () => actions.remove(store) }, "Remove"),
 ];
 
-/** @param {string} store_id @param {Promise<StoreListResponse>} listing */
-async function readHour(store_id, listing) {
-  const [{ stores = [] }, { stores: [vitals] = [], history = [], coverage }, calls, { requests = [] }, events] = await Promise.all([
-    listing, admin("Vitals", { store_id, period: period() }), admin("Calls", { period: { seconds: 10 } }),
-    admin("SlowRequests", { store_id, period: period(), limit: ROWS }), readEvents(store_id)]);
+/** @param {string} store_id @param {StoreState[]} stores */
+function lastHour(store_id, stores) {
+  const [{ stores: [vitals] = [], history = [], coverage }, calls, { requests = [] }, events] = values(
+    query("Vitals", { store_id, period: period() }), query("Calls", { period: { seconds: 10 } }),
+    query("SlowRequests", { store_id, period: period(), limit: ROWS }), readEvents(store_id));
   const step = Number(calls.step_ms);
   const axis = axisOf(coverage, step, Number(history[0]?.unix_ms || 0));
   const all = (/** @type {string} */ screen) => el("p", {}, el("a", { href: link(screen, { store: store_id }) }, "Show all"));
@@ -66,7 +84,7 @@ async function readHour(store_id, listing) {
     el("div", { class: "beside" }, history.length > 0 && timeline(axis, charts(axis, history), lanes(axis, events)),
       vitals && el("div", {}, roundTrips(vitals, stores), threads(vitals))),
     section("Slow requests on this store", slowTable(requests, stores), requests.length > 0 && all("slow")),
-    section("Events", eventTable((events.events || []).slice(0, ROWS), stores), events.events && all("events")));
+    section("Events", lostEvents(events), eventTable((events.events || []).slice(0, ROWS), stores), events.events && all("events")));
 }
 
 /** @param {StoreFigures} figures */

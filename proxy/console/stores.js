@@ -2,19 +2,17 @@
 
 import { title } from "./actions.js";
 import { address, changed, paged, sortLink } from "./address.js";
-import { admin } from "./api.js";
 import { gaps, storeLink } from "./insight.js";
-import { bar, el, section, table } from "./page.js";
-import { labelsOf, showStore, stateOf } from "./store.js";
+import { query, values } from "./live.js";
+import { bar, el, searchForm, section, table } from "./page.js";
+import { labelsOf, leadersOf, showStore, stateOf } from "./store.js";
 import { byName, count, duration, percent, size, visible } from "./text.js";
-
-export const live = true;
 
 /** @typedef {StoreState & {figures?: StoreFigures}} Row */
 
 /** The columns to sort by. @type {[string, (row: Row) => string | number | undefined, (value: number) => string][]} */
 const FIGURES = [
-  ["Leaders", (row) => row.leaders || 0, count],
+  ["Leaders", leadersOf, count],
   ["Replicas", (row) => row.replicas || 0, count],
   ["Operations/s", (row) => row.ops_per_second || 0, count],
   ["CPU", ({ figures }) => figures && (figures.cpu_percent || 0), percent],
@@ -24,11 +22,10 @@ const FIGURES = [
   ["Data", ({ stats }) => stats?.used_bytes, size],
 ];
 
-/** @param {string} _ @param {import("./main.js").Page} page */
-export async function show(_, page) {
+export function show() {
   const { id, sort, search = "" } = address().query;
-  if (id) return showStore(id, page);
-  const [{ stores = [], tolerance }, vitals] = await Promise.all([admin("StoreList"), admin("Vitals")]);
+  if (id) return showStore(id);
+  const [{ stores = [], tolerance, gathering }, vitals] = values(query("StoreList"), query("Vitals"));
   const figures = new Map(vitals.stores?.map((one) => [one.store_id, one.figures]));
   const order = FIGURES.find(([name]) => name === sort)?.[1] || ((/** @type {Row} */ row) => row.state !== "up" || Boolean(row.drain || row.stats?.full));
   const rows = stores.filter((store) => store.state !== "removed" && matches(store, search))
@@ -37,14 +34,15 @@ export async function show(_, page) {
   return [
     el("h1", {}, "Stores"),
     tolerance && el("p", {}, visible(`The cluster ${tolerance.summary}.`)),
-    searchForm(search),
+    gathering && el("p", { class: "sentence" }, visible(`${gathering}.`)),
+    searchForm({ name: "search", value: search, hint: "Name, address, label, version or state" }, (text) => changed({ search: text.trim(), page: null })),
     paged(rows, (shown) => table([
       ["Store", (row) => storeLink(row.store.id, shown)],
-      ["", stateOf],
+      ["State", stateOf, "state"],
       ...FIGURES.map(sortable),
       ["Space", ({ stats = {} }) => [bar(Number(stats.used_bytes || 0), Number(stats.capacity_bytes), stats.full && "error"),
         `${size(stats.available_bytes)} free`]],
-    ], shown, "No store matches.")),
+    ], shown, "No store matches.", "cards")),
     gaps(vitals), others(vitals),
   ];
 }
@@ -57,7 +55,7 @@ const others = ({ processes = [] }) => processes.length > 0 && section("Processe
   ["Scheduling delay", ({ vitals }) => duration(vitals?.figures?.wake_micros), "number"],
   ["Throttled periods", ({ vitals }) => percent(vitals?.figures?.throttled_percent), "number"],
   ["Memory", ({ vitals }) => [size(vitals?.figures?.memory_bytes), vitals?.memory_bytes_limit && ` of ${size(vitals.memory_bytes_limit)}`], "number"],
-], page), { name: "processes", length: 10 }));
+], page, "", "cards"), { name: "processes", length: 10 }));
 
 /** @param {typeof FIGURES[0]} figure @returns {import("./page.js").Column<Row>} */
 const sortable = ([name, value, format]) => [sortLink(name), (row) => (value(row) === undefined ? "–" : format(Number(value(row)))), "number"];
@@ -65,13 +63,3 @@ const sortable = ([name, value, format]) => [sortLink(name), (row) => (value(row
 /** @param {StoreState} store @param {string} search */
 const matches = (store, search) => [title(store), store.state, store.store.peer_addr, store.store.version, ...labelsOf(store)]
   .join(" ").toLowerCase().includes(search.toLowerCase());
-
-/** @param {string} search */
-function searchForm(search) {
-  const input = el("input", { name: "search", value: search, "aria-label": "Search", placeholder: "Name, address, label, version or state" });
-  const onsubmit = (/** @type {Event} */ event) => {
-    event.preventDefault();
-    location.hash = changed({ search: input.value.trim(), page: null });
-  };
-  return el("form", { class: "row", onsubmit }, input, el("button", {}, "Show"));
-}

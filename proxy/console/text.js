@@ -1,5 +1,4 @@
-// Formats keys, sizes and times for people. Keys have the same format as in `braid admin`: printable ASCII as it is, other bytes
-// as \xNN.
+// Formats keys, sizes and times for people.
 
 export function fromBase64(text = "") {
   return Uint8Array.from(atob(text), (char) => char.charCodeAt(0));
@@ -11,23 +10,61 @@ export function toBase64(bytes) {
   return btoa(text);
 }
 
+/** A key in ASCII, as `braid admin` prints it: other bytes are \xNN. @param {Uint8Array} bytes */
+export const keyInAscii = (bytes) => Array.from(bytes, (byte) => (
+  byte === 0x5c ? "\\\\" : byte >= 0x20 && byte <= 0x7e ? String.fromCharCode(byte) : hexEscape(byte))).join("");
+
+const hexEscape = (/** @type {number} */ byte) => `\\x${byte.toString(16).padStart(2, "0")}`;
+export const escaped = (/** @type {string} */ text) => Array.from(new TextEncoder().encode(text), hexEscape).join("");
+
+/**
+ * A key for people, from which `keyBytes` restores the bytes. Text in any script is shown as it is. What could make two keys look the same
+ * is shown as \xNN: invalid UTF-8, invisible characters, spaces that are not single ones between words, and imitations of other characters.
+ * @param {Uint8Array} bytes
+ */
 export function keyText(bytes) {
-  let text = "";
-  for (const byte of bytes) {
-    if (byte === 0x5c) text += "\\\\";
-    else if (byte >= 0x20 && byte <= 0x7e) text += String.fromCharCode(byte);
-    else text += "\\x" + byte.toString(16).padStart(2, "0");
-  }
-  return text;
+  const ascii = keyInAscii(bytes).replace(/^ +| +$| {2,}/g, escaped);
+  if (bytes.every((byte) => byte < 0x80)) return ascii;
+  const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+  // The pattern steps over escapes, so that their letters are not taken for a part of a word.
+  return ascii.replace(/\\\\|\\x[0-7].|((?:[a-zA-Z]|\\x[89a-f].)+)/g, (all, run) => {
+    if (!run?.includes("\\")) return all;
+    const text = decoder.decode(keyBytes(run));
+    return text.includes("\ufffd") ? all : text.replace(/([\p{L}\p{N}][\p{L}\p{M}\p{N}]*)|./gsu, (piece, word) => (
+      word ? wordText(word) : SYMBOL.test(piece) ? piece : escaped(piece)));
+  });
 }
 
-// Parses a key. Throws an error if the text is invalid.
+// Emoji, currency signs and East Asian punctuation. Other symbols include dashes, slashes and quotes that look like those of ASCII.
+const SYMBOL = /[\p{Emoji_Presentation}€£¥、。「」『』【】]/u;
+// Cyrillic and Greek letters that look like Latin ones, or like each other.
+const LOOKALIKES = /^[аеорсухіјѕһԁԛԝӏАВЕКМНОРСТУХІЈЅԚԜӀГПФονρικυαϲϳΑΒΕΖΗΙΚΜΝΟΡΤΥΧΓΠΦ\p{M}]+$/u;
+
+/** @param {string} word Letters, marks and digits. */
+function wordText(word) {
+  const isOneScript = /^[\p{Script=Cyrillic}\p{M}]+$|^[\p{Script=Greek}\p{M}]+$/u.test(word);
+  const imitatesLatin = !isOneScript || LOOKALIKES.test(word);
+  // The same letter can be one character, or a base with marks. Only the usual form is shown as text.
+  const isComposed = word === word.normalize("NFC");
+  return word.replace(/[^a-zA-Z]/gu, (char) => (
+    /\p{Default_Ignorable_Code_Point}|[\p{Lm}ǀǃɑɡ]/u.test(char) && !/[ー々]/.test(char)
+    || /^[ -~]+$/.test(char.normalize("NFKC"))
+    || (imitatesLatin && /[\p{Script=Cyrillic}\p{Script=Greek}\p{Script=Cherokee}]/u.test(char))
+    || (!isComposed && (/[\p{M}\u1100-\u11ff]/u.test(char) || char !== char.normalize("NFC"))) ? escaped(char) : char));
+}
+
+export class InvalidKey extends Error {}
+
+/** @param {string} text */
+export const isKeyText = (text) => !text.replace(/\\(\\|x[0-9a-fA-F]{2})/g, "").includes("\\");
+
+/** Parses a key. @param {string} text */
 export function keyBytes(text) {
+  if (!isKeyText(text)) throw new InvalidKey(`${text} has an invalid escape sequence: write \\\\ for a backslash, or \\xNN for a byte.`);
   const bytes = [];
   const plain = new TextEncoder();
   for (let at = 0; at < text.length;) {
     const escape = /^\\(\\|x([0-9a-fA-F]{2}))/.exec(text.slice(at, at + 4));
-    if (text[at] === "\\" && !escape) throw new Error(`${text} has an invalid escape sequence: use \\\\ or \\xNN`);
     if (escape) {
       bytes.push(escape[2] ? parseInt(escape[2], 16) : 0x5c);
       at += escape[0].length;
@@ -39,6 +76,12 @@ export function keyBytes(text) {
   }
   return Uint8Array.from(bytes);
 }
+
+/** Bytes as a string with one character each, which compares as keys do. @param {Uint8Array} bytes */
+export const comparable = (bytes) => atob(toBase64(bytes));
+
+/** A lease's id as etcdctl prints it. @param {string} id */
+export const leaseText = (id) => BigInt(id).toString(16).padStart(id.startsWith("-") ? 0 : 16, "0");
 
 // The first key after all keys with this prefix. A single zero byte means "no end" in etcd.
 export function behind(prefix) {

@@ -35,9 +35,10 @@ macro_rules! files {
 }
 
 const FILES: &[(&str, &str)] = files! {
-    "index.html" "style.css" "icon.svg" "main.js" "api.js" "page.js" "text.js" "overview.js" "regions.js" "actions.js" "heat.js"
-    "growth.js" "lag.js" "keys.js" "value.js" "decode.js" "scan.js" "address.js" "chart.js" "insight.js" "calls.js" "events.js"
-    "slow.js" "load.js" "stores.js" "store.js" "map.js" "quotas.js"
+    "actions.js" "address.js" "api.js" "backups.js" "calls.js" "chart.js" "decode.js" "dialog.js" "diff.js" "edit.js"
+    "events.js" "heat.js" "icon.svg" "index.html" "insight.js" "keys.js" "lag.js" "leases.js" "live.js" "load.js"
+    "login.js" "main.js" "map.js" "members.js" "overview.js" "page.js" "patch.js" "prefixes.js" "quotas.js" "regions.js"
+    "rights.js" "scan.js" "session.js" "slow.js" "store.js" "stores.js" "style.css" "text.js" "value.js"
 };
 
 pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {

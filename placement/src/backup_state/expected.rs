@@ -50,13 +50,23 @@ fn all(holds: &[HistoryHold]) -> impl Iterator<Item = (&str, &ExpectedBackup)> {
 
 pub fn late(holds: &[HistoryHold], now_ms: u64) -> impl Iterator<Item = LateBackup> {
     all(holds).filter_map(move |(name, expected)| {
-        // A time in the future counts too, so that a clock that was far ahead does not silence the warning.
-        let (by, next) =
-            (Duration::from_millis(now_ms.abs_diff(expected.since_ms)), Duration::from_millis(expected.next_ms));
-        let (limit, suffix) =
-            if expected.is_scheduled { (next.max(LATE), SCHEDULED_SUFFIX) } else { (next.saturating_add(LATE), "") };
-        (by > limit).then(|| LateBackup { place: format!("{name}{suffix}"), by, is_empty: !expected.has_saved })
+        let suffix = if expected.is_scheduled { SCHEDULED_SUFFIX } else { "" };
+        is_late(expected, now_ms).then(|| LateBackup {
+            place: format!("{name}{suffix}"),
+            by: behind(expected, now_ms),
+            is_empty: !expected.has_saved,
+        })
     })
+}
+
+/// A time in the future counts too, so that a clock that was far ahead does not silence the warning.
+pub fn behind(expected: &ExpectedBackup, now_ms: u64) -> Duration {
+    Duration::from_millis(now_ms.abs_diff(expected.since_ms))
+}
+
+pub fn is_late(expected: &ExpectedBackup, now_ms: u64) -> bool {
+    let next = Duration::from_millis(expected.next_ms);
+    behind(expected, now_ms) > if expected.is_scheduled { next.max(LATE) } else { next.saturating_add(LATE) }
 }
 
 /// The newest moment that any expected backup has, in milliseconds since 1970.

@@ -128,6 +128,9 @@ fn must_show_as_a_healthy_standby(standby: &TestCluster, revision: i64) {
     let browser = Browser::start(dir.path());
     browser.open(&format!("{url}/console/"));
     browser.shows(&format!("//section[contains(@class, 'verdict')]/p[contains(., 'has revision {revision},')]"));
+    browser.tab("Backups");
+    browser.shows("//section[h2='Standby']//div[span='lag'][contains(b, ' s')]");
+    browser.check_layout("standby");
 }
 
 #[test]

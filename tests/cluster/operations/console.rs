@@ -9,18 +9,53 @@ use serde_json::json;
 use crate::api::gateway::GatewayClient;
 use crate::faults::kill::wait_fully_replicated;
 use crate::harness::clients::output;
-use crate::harness::{NO_FAILOVER, TestCluster, http_get, wait_for};
+use crate::harness::{NO_FAILOVER, TestCluster, http_get, run, wait_for};
 use browser::Browser;
 
 pub(crate) mod browser;
 mod drill_down;
+mod freshness;
+mod keys;
+mod logins;
 mod map;
+mod orders;
 mod planted_problems;
+mod prefixes;
 
-/// Runs etcdctl at the first server.
-fn etcdctl(cluster: &TestCluster, args: &[&str]) {
+const MOCK: &str = include_str!("console/mock.js");
+
+/// Runs etcdctl at the first server, and returns its output.
+fn etcdctl(cluster: &TestCluster, args: &[&str]) -> String {
     let done = output(Command::new("etcdctl").args(["--endpoints", &cluster.endpoints[0]]).args(args), b"");
     assert!(done.status.success(), "etcdctl {args:?}: {}", String::from_utf8_lossy(&done.stderr));
+    String::from_utf8_lossy(&done.stdout).into_owned()
+}
+
+/// Writes keys of any bytes, with few requests.
+fn put_all<K: AsRef<[u8]>, V: AsRef<[u8]>>(cluster: &TestCluster, pairs: impl IntoIterator<Item = (K, V)>) {
+    let client = GatewayClient::new(&cluster.endpoints[0]);
+    let mut pairs = pairs.into_iter().peekable();
+    while pairs.peek().is_some() {
+        let (mut puts, mut bytes) = (Vec::new(), 0);
+        while let Some((key, value)) = pairs.next_if(|_| puts.len() < 100 && bytes < 900_000) {
+            bytes += value.as_ref().len();
+            puts.push(json!({"request_put": {"key": STANDARD.encode(key), "value": STANDARD.encode(value)}}));
+        }
+        let body = json!({"success": puts}).to_string();
+        wait_for("the keys", || (client.ask("POST /v3/kv/txn", "", &body, None).0 == "200").then_some(()));
+    }
+}
+
+/// Bytes that cannot be compressed.
+fn noise(seed: u64, length: usize) -> Vec<u8> {
+    let next = |state: &u64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+    std::iter::successors(Some(seed), next).skip(1).take(length).map(|state| (state >> 56) as u8).collect()
+}
+
+/// Opens an address of the console, such as `keys/=a`, at the first server. The page is loaded again, so no mock or dialog stays.
+fn visit(browser: &Browser, cluster: &TestCluster, address: &str) {
+    browser.open("about:blank");
+    browser.open(&format!("{}/console/#/{address}", cluster.endpoints[0]));
 }
 
 #[test]
@@ -46,8 +81,7 @@ fn every_screen_answers_its_question() {
 
     let dir = tempfile::tempdir().expect("a temporary folder");
     let browser = Browser::start(dir.path());
-    let screen = |name: &str| browser.click(&format!("//nav/a[text()='{name}']"));
-    let button = |text: &str| browser.click(&format!("//button[text()='{text}']"));
+    let (screen, button) = (|name: &str| browser.tab(name), |text: &str| browser.button(text));
 
     assert_eq!(http_get(&cluster.endpoints[0], "/").expect("an answer").0, 404, "programs are not redirected");
     browser.open(&cluster.endpoints[0]);
@@ -56,18 +90,29 @@ fn every_screen_answers_its_question() {
     // Several clusters look the same.
     let host = cluster.endpoints[0].trim_start_matches("http://");
     browser.click(&format!("//span[@id='where'][text()='{host}']"));
-    browser.save_pictures("health");
+    browser.check_layout("health");
 
     screen("Stores");
+    browser.check_layout("stores");
     browser.click("//td/a[starts-with(text(), 'n3 (s')]");
     browser.shows(&drill_down::chart("Memory"));
     browser.reads("CPU by thread");
+    browser.check_layout("store");
     button("Drain");
-    browser.reads("there are 2 stores for 3 replicas of each region. Add a store first.");
+    browser.reads("there are 2 stores for 3 replicas of each region: add a store first");
+    browser.shows("//dialog//button[.='Drain'][@disabled]");
     button("Cancel");
+    button("Can it be stopped?");
+    browser.reads("Yes. Checked at");
+    button("Close");
+    cluster.admin(&["store", "evict-leaders", "n3"]);
+    browser.shows("//h1/span[.='leaders evicted']");
 
     screen("Regions");
     browser.reads("Schedulers");
+    browser.shows("//figure//div[@class='store'][contains(., 'n3')]//span[.='leaders evicted']");
+    browser.check_layout("regions");
+    cluster.admin(&["store", "evict-leaders", "n3", "--stop"]);
     // Stores have their names in the table of regions, too.
     browser.click("//td/span[contains(@class, 'tag')][starts-with(text(), 'n3 (s')]");
     browser.shows("//option[text()='Split']");
@@ -81,32 +126,68 @@ fn every_screen_answers_its_question() {
     browser.click("//option[text()='Split']");
     browser.types("//dialog//input[@name='key']", "config/");
     browser.click("//dialog//button[text()='Split']");
-    browser.reads("That key is in another region");
+    browser.reads("that key is not in r");
     button("Cancel");
     browser.click("(//option[text()='Split'])[2]");
     browser.types("//dialog//input[@name='key']", "config/");
     browser.click("//dialog//button[text()='Split']");
-    browser.reads("config/");
+    browser.shows("//td/span[.='config/']");
 
     // An event's mark below the charts leads to its text.
     screen("Health");
     browser.click("//div[@class='lane'][span='Regions']/a");
     browser.shows("//td/span[text()='split']");
+    for name in ["Events", "Slow", "Load"] {
+        screen(name);
+        browser.check_layout(&name.to_lowercase());
+    }
 
     screen("Heat");
     browser.reads("Hottest now");
     browser.shows("//div[@class='heat']//bdi[text()='(first)']");
     browser.shows("//div[contains(@class, 'scale')]//span[text()='0/s']");
-    cluster.admin(&["quota", "set", "/shop/", "--bytes", "0"]);
-    screen("Prefixes");
-    browser.reads("/registry/");
-    browser.shows("//tr[td/span='/shop/']/td/span[text()='blocked']");
-    cluster.admin(&["quota", "remove", "/shop/"]);
+    browser.check_layout("heat");
+    // The text for the place under the mouse outlasts a refresh.
+    browser.point("//canvas");
+    browser.reads("written per second");
+    freshness::wait_for_refresh(&browser);
+    assert!(browser.text().contains("written per second"));
+
     screen("Lag");
     browser.reads("All replicas are up to date.");
+    browser.check_layout("lag");
+    let lease = etcdctl(&cluster, &["lease", "grant", "3600"]).split(' ').nth(1).expect("its id").to_owned();
+    etcdctl(&cluster, &["put", "/locks/a", "", "--lease", &lease]);
+    screen("Leases");
+    browser.shows(&format!("//tr[td='{lease}'][contains(., ' of 60 min')]//a[.='/locks/a']"));
+    browser.check_layout("leases");
+    screen("Members");
+    let version = &cluster.admin(&["upgrade", "status"])["cluster_version"];
+    browser.shows(&format!("//div[@class='facts']/div[span='cluster version'][b={version}]"));
+    browser.shows("//section[h2='Releases']//tr[td='n2'][td='store']");
+    browser.shows(&format!("//section[h2='Client endpoints']//tr[td='n1'][td='{}']", cluster.endpoints[0]));
+    browser.reads("There are no alarms.");
+    browser.check_layout("members");
+    screen("Backups");
+    browser.reads("The cluster expects no backups.");
+    let destination = cluster.path("backups");
+    let backup = run(&["backup", "create", &destination, "--next-within", "1h", "--endpoints", &cluster.endpoints[0]]);
+    assert!(backup.status.success(), "{}", String::from_utf8_lossy(&backup.stderr));
+    browser.shows("//tr[contains(td, 'backups')][td='every 60 min'][td/span='on time']");
+    browser.check_layout("backups");
+
+    // Leaders gather only under a load that a test cannot afford.
+    browser.run(&format!("{MOCK} mock('StoreList', () => ({{ gathering: 'leaders are gathered on <b>n1</b>' }}));"));
+    screen("Stores");
+    browser.shows("//p[.='leaders are gathered on <b>n1</b>.']");
+
+    visit(&browser, &cluster, "regions?id=abc");
+    browser.reads("Ignored, because it is not valid in this address: id=abc");
+    browser.reads("Schedulers");
 
     screen("Keys");
-    browser.click("//a[text()='config/colour']");
+    browser.click("//td/a[.='config/']");
+    browser.click("//td/a[.='colour']");
     browser.reads("blue");
     button("Earlier versions");
     button("Diff");
@@ -129,129 +210,24 @@ fn every_screen_answers_its_question() {
         etcdctl(&cluster, args);
     }
     screen("Health");
-    browser.types("//dialog//input[@name='name']", "ann");
-    browser.types("//dialog//input[@name='password']", "wrong");
-    browser.click("//dialog//button[text()='Log in']");
+    browser.log_in("ann", "wrong");
     browser.reads("authentication failed");
-    browser.types("//dialog//input[@name='password']", "a");
-    browser.click("//dialog//button[text()='Log in']");
+    browser.log_in("ann", "a");
     browser.reads("Cluster is serving requests");
     screen("Regions");
     browser.reads("for administrators");
     screen("Keys");
-    browser.click("//a[starts-with(text(), 'config/')]");
-    browser.click("//a[text()='config/colour']");
+    browser.click("//td/a[.='config/*']");
+    browser.click("//td/a[.='colour']");
     browser.reads("<b>red</b>");
 
     button("Log out");
-    browser.types("//dialog//input[@name='name']", "root");
-    browser.types("//dialog//input[@name='password']", "r");
-    browser.click("//dialog//button[text()='Log in']");
+    browser.log_in("root", "r");
+    browser.reads("<b>red</b>");
     cluster.processes[2].kill().expect("it can be killed");
     screen("Health");
     browser.reads("n3");
     browser.shows("//tr[td='n3']//span[.='unreachable']");
-}
-
-#[test]
-fn what_users_store_and_type_stays_what_it_is() {
-    let cluster = TestCluster::dev(&[]);
-    let value = |key: &str| {
-        let get = ["--endpoints", &cluster.endpoints[0], "get", key, "--print-value-only"];
-        String::from_utf8(output(Command::new("etcdctl").args(get), b"").stdout).expect("a text")
-    };
-    for (key, value) in [
-        ("=odd", "the right one"),
-        ("odd", "another one"),
-        ("number", r#"{"id":1234567890123456789}"#),
-        ("number", r#"{"id":1234567890123456780}"#),
-        ("windows", "\u{feff}a\r\nb"),
-        ("mixed", "a\r\nb\nc"),
-    ] {
-        etcdctl(&cluster, &["put", key, value]);
-    }
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let browser = Browser::start(dir.path());
-    let button = |text: &str| browser.click(&format!("//button[text()='{text}']"));
-    let key = |key: &str| browser.click(&format!("//td/a[text()='{key}']"));
-    let screen = |name: &str| browser.click(&format!("//nav/a[text()='{name}']"));
-    let prefix = |text: &str| {
-        browser.types("//input[@name='prefix']", text);
-        button("Show");
-    };
-    browser.open(&format!("{}/console/#/keys/50%", cluster.endpoints[0]));
-    browser.reads("No keys have this prefix.");
-
-    prefix("=");
-    browser.reads("1 key");
-    key("=odd");
-    browser.reads("the right one");
-    screen("Keys");
-    prefix(r"C:\keys");
-    browser.reads(r"C:\keys has an invalid escape sequence");
-
-    screen("Keys");
-    key("number");
-    browser.reads(r#""id": 1234567890123456780"#);
-    button("Earlier versions");
-    button("Diff");
-    browser.reads(r#"-   "id": 1234567890123456789"#);
-
-    let put = ["--endpoints", &cluster.endpoints[0], "put", "long"];
-    let done = output(Command::new("etcdctl").args(put), "a line\n".repeat(20_000).as_bytes());
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    screen("Keys");
-    key("long");
-    button("Show all 140,000 characters");
-
-    screen("Keys");
-    key("mixed");
-    browser.reads("change it with etcdctl");
-    screen("Keys");
-    key("windows");
-    button("Edit");
-    browser.adds("//dialog//textarea", "\nc");
-    button("Write");
-    browser.reads("Written");
-    assert_eq!(value("windows"), "\u{feff}a\r\nb\r\nc\n");
-
-    // A role may have everything without being root, and a login may end while somebody types.
-    for args in [
-        &["user", "add", "root:r"][..],
-        &["user", "grant-role", "root", "root"],
-        &["user", "add", "ann:a"],
-        &["role", "add", "all"],
-        &["role", "grant-permission", "--prefix", "all", "readwrite", ""],
-        &["user", "grant-role", "ann", "all"],
-        &["auth", "enable"],
-    ] {
-        etcdctl(&cluster, args);
-    }
-    let log_in = |password: &str| {
-        browser.types("//dialog//input[@name='name']", "ann");
-        browser.types("//dialog//input[@name='password']", password);
-        browser.click("//dialog//button[text()='Log in']");
-    };
-    screen("Keys");
-    log_in("a");
-    key(r"\x00 to \x00");
-    key("odd");
-    button("Edit");
-    browser.types("//dialog//textarea", "typed for long");
-    let done = output(
-        Command::new("etcdctl").args(["--endpoints", &cluster.endpoints[0], "--user", "root:r"]).args([
-            "user",
-            "passwd",
-            "ann",
-            "--interactive=false",
-        ]),
-        b"b",
-    );
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    button("Write");
-    log_in("b");
-    browser.reads("typed for long");
-    browser.reads("Written");
 }
 
 #[test]
@@ -266,7 +242,10 @@ fn without_a_majority_it_says_what_is_wrong() {
     browser.open(&format!("{}/console/", cluster.endpoints[0]));
     browser.reads("Cluster is unhealthy");
     browser.reads("n2");
-    browser.reads("Not available: ");
+    for screen in ["Health", "Stores", "Regions", "Heat"] {
+        browser.tab(screen);
+        browser.reads("Not available: placement has no leader");
+    }
 }
 
 #[test]
@@ -314,13 +293,10 @@ fn keys_of_many_regions_are_listed_before_they_are_counted() {
     let cluster = TestCluster::dev(&["--initial-split-keys", &splits.join(",")]);
     // The first regions are empty, the next one fills a page, and the last one has one more key.
     let keys = (100..210).map(|number| format!("k/12/{number}")).chain(["k/99".to_owned()]);
-    let puts: Vec<_> = keys.map(|key| json!({"request_put": {"key": STANDARD.encode(key)}})).collect();
-    let body = json!({"success": puts}).to_string();
-    let client = GatewayClient::new(&cluster.endpoints[0]);
-    wait_for("the keys", || (client.ask("POST /v3/kv/txn", "", &body, None).0 == "200").then_some(()));
+    put_all(&cluster, keys.map(|key| (key, "")));
     let dir = tempfile::tempdir().expect("a temporary folder");
     let browser = Browser::start(dir.path());
-    browser.open(&format!("{}/console/#/keys", cluster.endpoints[0]));
+    browser.open(&format!("{}/console/#/keys?view=flat", cluster.endpoints[0]));
     browser.reads("At least 110 keys");
     browser.click("//button[text()='Count']");
     browser.reads("111 keys");

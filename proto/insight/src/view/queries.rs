@@ -91,11 +91,14 @@ impl InsightQueries<'_> {
         let Period { seconds, until_ms } = request.period.unwrap_or_default();
         let end_ms = if until_ms == 0 { self.now_ms } else { until_ms.min(self.now_ms) };
         let period = end_ms.saturating_sub(length_ms(seconds, HOUR_MS))..end_ms;
+        // Every leader records its election, so the oldest event is the beginning of the log.
+        let complete_from_ms = events.iter().map(|event| event.at_ms).min().unwrap_or(self.now_ms);
         events.retain(|event| event.at_ms >= period.start && (until_ms == 0 || event.at_ms <= until_ms));
         events.retain(|event| [0, event.store_id, event.other_store_id].contains(&request.store_id));
         let omitted = events.len().saturating_sub(limit(request.limit)) as u32;
         let events = events::newest(events, limit(request.limit));
-        EventsResponse { header: None, coverage: Some(self.coverage(&period)), events, omitted }
+        let coverage = Some(Coverage { complete_from_ms, ..self.coverage(&period) });
+        EventsResponse { header: None, coverage, events, omitted }
     }
 
     /// The newest figures of all processes, or all about one store.

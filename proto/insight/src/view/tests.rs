@@ -255,6 +255,8 @@ fn events_of_a_store_come_newest_first_and_wait_for_no_step() {
     let all = [(1, 1), (EPOCH_MS, 1), (EPOCH_MS + 34_000, 1), (EPOCH_MS + 35_000, 2)].map(event);
     let found = cluster.answers().events(&EventsRequest { period: None, limit: 1, store_id: 1 }, all.to_vec());
     assert_eq!((found.events.as_slice(), found.omitted), (&all[2..3], 1));
+    let after_restart = cluster.answers().events(&EventsRequest::default(), all[2..].to_vec());
+    assert_eq!(after_restart.coverage.unwrap().complete_from_ms, EPOCH_MS + 34_000);
     let ever = EventsRequest { period: Some(Period { seconds: u32::MAX, until_ms: 0 }), ..Default::default() };
     assert_eq!(cluster.answers().events(&ever, all.to_vec()).events.len(), 4);
 }

@@ -21,6 +21,13 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const PICTURES: &str = "BRAID_TEST_PICTURES";
 /// The key under which WebDriver names an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+/// A script that returns whether the page has loaded, and fits the window's width. A wide table may scroll, unless it has become cards.
+const FITS: &str = "
+    const fits = (element) => element.scrollWidth <= element.clientWidth;
+    const isUncut = (tag) => tag.getBoundingClientRect().right <= tag.closest('.store').getBoundingClientRect().right + 1;
+    return !document.body.innerText.includes('Loading ...')
+        && [document.documentElement, ...document.querySelectorAll(innerWidth < 640 ? 'dialog, .cards' : 'dialog')].every(fits)
+        && [...document.querySelectorAll('.map .store .tag')].every(isUncut);";
 
 /// The browser exits when this is dropped.
 pub struct Browser {
@@ -30,13 +37,13 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts Chromium.
+    /// Starts Chromium, with `dir` as its home directory. It presents any client certificate that it has there, without asking.
     pub fn start(dir: &Path) -> Self {
         let port = free_port().expect("a free port");
         let log = File::create(dir.join("chromedriver.log")).expect("a temporary folder can be written");
         let mut driver = Command::new("chromedriver");
         driver.arg(format!("--port={port}")).stdout(log.try_clone().expect("an open file")).stderr(Stdio::from(log));
-        let driver = clients::spawn(&mut driver);
+        let driver = clients::spawn(driver.env("HOME", dir));
         let mut browser = Self { driver, port, session: String::new() };
         wait_for("the browser's driver", || browser.call("GET", "/status", &Value::Null).ok());
         let folder = format!("--user-data-dir={}", dir.join("chromium").display());
@@ -50,7 +57,9 @@ impl Browser {
             "--window-size=1200,900",
             &folder,
         ];
-        let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": args}}}});
+        let any_certificate = json!({"*,*": {"setting": {"filters": [{}]}}});
+        let prefs = json!({"profile.content_settings.exceptions.auto_select_certificate": any_certificate});
+        let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": args, "prefs": prefs}}}});
         let session = browser.call("POST", "/session", &wanted).expect("Chromium starts");
         browser.session = format!("/session/{}", session["sessionId"].as_str().expect("it has an id"));
         browser
@@ -61,17 +70,65 @@ impl Browser {
         self.ask("POST", "/url", &json!({"url": url}));
     }
 
-    /// Runs JavaScript in the page.
-    pub fn run(&self, script: &str) {
-        self.ask("POST", "/execute/sync", &json!({"script": script, "args": []}));
+    /// Runs JavaScript in the page, and returns what that returns.
+    pub fn run(&self, script: &str) -> Value {
+        self.ask("POST", "/execute/sync", &json!({"script": script, "args": []}))
+    }
+
+    /// The text that the page shows now.
+    pub fn text(&self) -> String {
+        self.run("return document.body.innerText").as_str().unwrap_or_default().to_owned()
     }
 
     /// Waits until the page has this text.
     pub fn reads(&self, text: &str) {
-        let script = json!({"script": "return document.body.innerText", "args": []});
-        wait_for(&format!("a page that says {text:?}"), || {
-            self.ask("POST", "/execute/sync", &script).as_str()?.contains(text).then_some(())
+        wait_for(&format!("a page that says {text:?}"), || self.text().contains(text).then_some(()));
+    }
+
+    /// Fails if the document has this text now, even if it is hidden.
+    #[track_caller]
+    pub fn must_lack(&self, text: &str) {
+        let document = self.run("return document.body.textContent");
+        assert!(!document.as_str().expect("a text").contains(text), "the page says {text:?}");
+    }
+
+    /// Clicks on a tab of the console.
+    pub fn tab(&self, name: &str) {
+        self.click(&format!("//nav/a[.='{name}']"));
+        self.shows(&format!("//nav/a[.='{name}'][@aria-current]"));
+    }
+
+    /// Clicks on a button once it is enabled. While a dialog is open, only its buttons count.
+    pub fn button(&self, text: &str) {
+        self.click(&format!("//button[.='{text}'][not(@disabled)][ancestor::dialog or not(//dialog)]"));
+    }
+
+    /// Fills in the console's login form.
+    pub fn log_in(&self, name: &str, password: &str) {
+        self.types("//form[@class='login']//input[@name='name']", name);
+        self.types("//form[@class='login']//input[@name='password']", password);
+        self.button("Log in");
+    }
+
+    /// Moves the mouse to an element.
+    pub fn point(&self, path: &str) {
+        wait_for(path, || {
+            let element = self.find(path)?;
+            let origin = json!({ELEMENT: element.rsplit('/').next()?});
+            self.ask("POST", "/execute/sync", &json!({"script": "arguments[0].scrollIntoView()", "args": [origin]}));
+            let steps = [json!({"type": "pointerMove", "origin": origin, "x": 0, "y": 0})];
+            let actions = json!({"actions": [{"type": "pointer", "id": "mouse", "actions": steps}]});
+            self.call("POST", &format!("{}/actions", self.session), &actions).ok()
         });
+    }
+
+    /// Waits until the first element that a CSS selector finds begins in the window, below the header.
+    pub fn has_in_view(&self, selector: &str) {
+        let script = format!(
+            "const top = document.querySelector({selector:?})?.getBoundingClientRect().top;
+             return top >= document.querySelector('header').offsetHeight && top < innerHeight;"
+        );
+        wait_for(&format!("{selector} to be in the window"), || (self.run(&script) == true).then_some(()));
     }
 
     /// Clicks on the first thing that this XPath finds, once it is there. A page that is drawn anew meanwhile is asked again.
@@ -100,16 +157,27 @@ impl Browser {
         wait_for(path, || self.find(path));
     }
 
-    /// Saves a narrow and a wide picture of the page, if [`PICTURES`] names a directory.
-    pub fn save_pictures(&self, name: &str) {
-        let Some(folder) = std::env::var_os(PICTURES) else { return };
-        for (ending, width) in [("-narrow", 500), ("", 1200)] {
-            self.ask("POST", "/window/rect", &json!({"width": width, "height": 900}));
+    /// Checks that a phone shows the screen without scrolling sideways, and without cutting off a tag such as a store's state. If
+    /// [`PICTURES`] names a directory, saves a picture of the screen on a phone and on a desktop.
+    pub fn check_layout(&self, name: &str) {
+        let emulate = |command: &str, params: Value| {
+            self.ask("POST", "/goog/cdp/execute", &json!({"cmd": format!("Emulation.{command}"), "params": params}));
+        };
+        for (ending, width) in [("-phone", 390), ("", 1280)] {
+            let resize = |height: u64| {
+                let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+                emulate("setDeviceMetricsOverride", metrics);
+            };
+            resize(800);
+            wait_for(&format!("{name} to fit into {width} pixels"), || (self.run(FITS) == true).then_some(()));
+            let Some(folder) = std::env::var_os(PICTURES) else { continue };
+            resize(self.run("return document.documentElement.scrollHeight").as_u64().expect("a height").min(1_800));
             let picture = self.ask("GET", "/screenshot", &Value::Null);
             let png = STANDARD.decode(picture.as_str().expect("a picture")).expect("base64");
             let file = Path::new(&folder).join(format!("{name}{ending}.png"));
             std::fs::write(file, png).expect("the folder of pictures can be written");
         }
+        emulate("clearDeviceMetricsOverride", json!({}));
     }
 
     /// The first element that this XPath finds now.
@@ -158,6 +226,12 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         if !self.session.is_empty() {
+            if std::thread::panicking() {
+                let script =
+                    json!({"script": "return `${location}\n${document.body.innerText.slice(0, 4000)}`", "args": []});
+                let page = self.call("POST", &format!("{}/execute/sync", self.session), &script).unwrap_or_default();
+                eprintln!("---- the browser shows {}", page.as_str().unwrap_or("nothing"));
+            }
             _ = self.call("DELETE", &self.session, &Value::Null);
         }
         _ = self.driver.kill();

@@ -28,7 +28,7 @@ pub fn follow(browser: &Browser, endpoint: &str, cause: Cause<'_>) {
     browser.open(&format!("{endpoint}/console/#/"));
     browser.shows(&suspect);
     browser.shows(&chart("Latency"));
-    browser.save_pictures(&format!("{name}-first"));
+    browser.check_layout(&format!("{name}-first"));
 
     browser.click(&suspect);
     browser.shows(&format!("//h1[contains(., '{culprit}')]"));
@@ -43,7 +43,7 @@ pub fn follow(browser: &Browser, endpoint: &str, cause: Cause<'_>) {
         }
         Cause::ContendedKey(_) => browser.shows("//div[@class='facts']/div[span='writes per second'][b!='0']"),
     }
-    browser.save_pictures(&format!("{name}-cause"));
+    browser.check_layout(&format!("{name}-cause"));
 }
 
 /// The path of a chart that has values.

@@ -2,12 +2,11 @@
 
 use serde_json::{Value, json};
 
+use super::MOCK;
 use super::browser::Browser;
 use crate::api::gateway::GatewayClient;
 use crate::faults::kill::wait_fully_replicated;
 use crate::harness::{NO_FAILOVER, TestCluster, cases, wait_for};
-
-const MOCK: &str = include_str!("mock.js");
 
 /// Calls the admin API until it succeeds.
 fn admin(cluster: &TestCluster, method: &str, request: &Value) -> Value {
@@ -109,6 +108,11 @@ fn ten_thousand_regions_are_grouped_totalled_and_sorted(browser: &Browser) {
     browser.click("//th/a[.='Operations/s']");
     browser.shows("//tbody/tr[1][td='r7778'][td='<img src=x>/7777']");
 
+    // The next page is shown from its top.
+    browser.click("//a[.='Next']");
+    browser.reads("51 to 100 of 10,000");
+    browser.has_in_view(".pages tbody tr");
+
     // Two clicks lead to the one unreachable replica.
     browser.click("//a[@class='column'][span='!']");
     browser.shows("//a[@class='filter'][starts-with(., '<img src=x>/')]");
@@ -118,7 +122,8 @@ fn ten_thousand_regions_are_grouped_totalled_and_sorted(browser: &Browser) {
 
     browser.types("//input[@name='key']", "<img src=x>/9990a");
     browser.click("//button[.='Show']");
-    browser.reads("10 regions, ");
+    browser.reads("<img src=x>/9990a is in r9991.");
+    browser.reads("3 regions, ");
     browser.click("//a[@class='filter']");
     browser.reads("10,000 regions, ");
 }

@@ -26,3 +26,14 @@ window.mockRegions = (withoutQuorum = -1) => {
   window.mock("RegionList", ({ start = "", limit }) => (
     { regions: regions.filter(({ report: { region } }) => !region.end || atob(region.end) > atob(start)).slice(0, limit) }));
 };
+
+/** Executes the next request to this path, but loses its response. @param {string} lostPath */
+window.loseResponse = (lostPath) => {
+  const original = window.fetch;
+  window.fetch = async (path, options) => {
+    const response = await original(path, options);
+    if (path !== lostPath) return response;
+    window.fetch = original;
+    throw new TypeError("the connection was reset");
+  };
+};

@@ -1,12 +1,13 @@
 //! A restore that is under way or was not completed, and backups that have fallen behind, have never worked, or whose command no longer
 //! runs: `braid backup follow`, and `create --next-within`. Also history that is held for a backup.
 
-use braid_proto::pb::HistoryHold;
+use braid_proto::pb::{BackupCommand, BackupDestination, ExpectedBackup, HistoryHold};
 use braid_world::world;
 
 use super::standby::span;
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
 use crate::backup_state::{expected, is_effective, time_left};
+use crate::dispatch::quota_monitor;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let (holds, checkpoint, is_unfinished, compacted) = cluster_view.context.replica.read(|state| {
@@ -44,6 +45,9 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         );
     }
     check_holds(&holds, compacted, cluster_view.leader_cache.history_floor, found);
+    for text in quota_monitor::ended_holds(cluster_view.context, cluster_view.leader_cache) {
+        found.add(Kind::HoldEnded, FindingSeverity::Notice, text);
+    }
     for late in expected::late(&holds, world::unix_ms()) {
         let (place, by) = (late.place, span(late.by.as_secs()));
         let what = match late.is_empty {
@@ -58,6 +62,35 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             ),
         );
     }
+}
+
+/// The destinations with a hold or an expected backup, by name.
+pub fn destinations(cluster_view: &ClusterView<'_>) -> Vec<BackupDestination> {
+    let (floor, now_ms) = (cluster_view.leader_cache.history_floor, world::unix_ms());
+    let mut destinations: Vec<BackupDestination> = cluster_view
+        .context
+        .replica
+        .read(|state| state.holds().iter().filter_map(|hold| destination_of(hold, floor, now_ms)).collect());
+    destinations.sort_by(|one, other| one.name.cmp(&other.name));
+    destinations
+}
+
+fn destination_of(hold: &HistoryHold, floor: i64, now_ms: u64) -> Option<BackupDestination> {
+    let destination = hold.destination.as_ref()?;
+    let held = is_effective(hold, floor, now_ms).then(|| (hold.revision, time_left(hold, now_ms).as_secs()));
+    let command = |backup: &ExpectedBackup| BackupCommand {
+        is_scheduled: backup.is_scheduled,
+        behind_seconds: backup.has_saved.then(|| expected::behind(backup, now_ms).as_secs()),
+        interval_seconds: backup.next_ms / 1_000,
+        is_late: expected::is_late(backup, now_ms),
+    };
+    let (held_revision, hold_seconds_left) = held.unwrap_or_default();
+    (held.is_some() || !destination.expected.is_empty()).then(|| BackupDestination {
+        name: destination.name.clone(),
+        held_revision,
+        hold_seconds_left,
+        commands: destination.expected.iter().map(command).collect(),
+    })
 }
 
 /// Reports the oldest hold if it delays a compaction.

@@ -20,7 +20,11 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     if !paused.is_empty() {
         found.warning(
             Kind::SchedulersPaused,
-            format!("schedulers are paused: {}; `braid admin scheduler resume` resumes them", paused.join(", ")),
+            format!(
+                "schedulers are paused: {}; `braid admin scheduler resume {}` resumes them",
+                paused.join(", "),
+                paused.join(" ")
+            ),
         );
     }
     for store in planner.map().stores().filter(|store| store.draining) {

@@ -1,5 +1,6 @@
 //! A standby: a restore that follows the backups of another cluster. It is healthy while it has all of them, and none is overdue.
 
+use braid_proto::pb::StandbyProgress;
 use braid_world::world;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
@@ -14,6 +15,17 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         let (kind, rank, text) = evaluate(&status, now_ms);
         found.add(kind, rank, text);
     }
+}
+
+/// `None` unless the cluster is a standby.
+pub fn progress(cluster_view: &ClusterView<'_>) -> Option<StandbyProgress> {
+    let StandbyStatus { standby, lag, .. } =
+        cluster_view.context.replica.read(|state| status(unfinished(state)?, world::unix_ms()))?;
+    Some(StandbyProgress {
+        source_cluster: standby.source_cluster,
+        revision: standby.revision,
+        lag_seconds: lag.map(|lag| lag.as_secs()),
+    })
 }
 
 fn evaluate(status: &StandbyStatus, now_ms: u64) -> (Kind, FindingSeverity, String) {

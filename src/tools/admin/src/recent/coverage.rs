@@ -64,6 +64,15 @@ impl CoverageView {
         format!("From {} to {}.\n", timestamp(self.from_ms), timestamp(self.until_ms))
     }
 
+    /// The lines below a list of events, which say if the period begins before the oldest event that placement has.
+    pub fn events_footer(&self) -> String {
+        if self.complete_from_ms <= self.from_ms {
+            return self.period();
+        }
+        let oldest = timestamp(self.complete_from_ms);
+        format!("{}Events before {oldest} are unknown, because placement keeps them only in memory.\n", self.period())
+    }
+
     /// The lines below an answer.
     pub fn footer(&self) -> String {
         self.gaps().iter().fold(format!("\n{}", self.period()), |text, gap| text + gap + "\n")

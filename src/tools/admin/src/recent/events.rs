@@ -58,13 +58,13 @@ impl CommandOutput for EventList {
     /// Placement notices events itself, so it does not matter who reports.
     fn text(&self) -> String {
         if self.events.is_empty() {
-            return format!("There were no events.\n\n{}", self.coverage.period());
+            return format!("No events are recorded.\n\n{}", self.coverage.events_footer());
         }
         let mut table = TextTable::new(&["TIME", "EVENT", "WHAT"]);
         for event in &self.events {
             let warning = if event.is_warning { "warning: " } else { "" };
             table.row(vec![timestamp(event.unix_ms), event.kind.clone(), format!("{warning}{}", event.text)]);
         }
-        format!("{table}{}\n{}", more(self.omitted), self.coverage.period())
+        format!("{table}{}\n{}", more(self.omitted), self.coverage.events_footer())
     }
 }
