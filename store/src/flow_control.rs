@@ -57,16 +57,9 @@ pub struct FlowController {
     /// Bytes of entries that were proposed here since the last check.
     proposed: AtomicU64,
     is_log_saturated: AtomicBool,
-    /// Whether a long scan has started since the last check.
-    has_scanned: AtomicBool,
 }
 
 impl FlowController {
-    /// A long scan starts. For its memory, puts are [throttled earlier](CompactionDebt::scan_percent) if values are large.
-    pub fn on_long_scan(&self) {
-        self.has_scanned.store(true, Ordering::Relaxed);
-    }
-
     /// When a put of this many bytes may continue, whose caller waits for `timeout`. The bytes are only computed if something has to wait. 0
     /// is a write without puts, such as a delete: it does not wait.
     pub fn admit(&self, timeout: Duration, bytes: impl FnOnce() -> usize) -> ThrottleDecision {
@@ -116,9 +109,6 @@ pub async fn run(host: Arc<Host>, flow: Arc<FlowController>, mut stop: watch::Re
             _ = stop.changed() => return,
             _ = ticks.tick() => {}
         }
-        if flow.has_scanned.swap(false, Ordering::Relaxed) {
-            pressure.on_long_scan();
-        }
         let debt = pressure.check(&host.db());
         let seconds = last.elapsed().as_secs_f64().max(f64::MIN_POSITIVE);
         last = Instant::now();
@@ -127,15 +117,8 @@ pub async fn run(host: Arc<Host>, flow: Arc<FlowController>, mut stop: watch::Re
         flow.pace.set(limit);
         flow.is_log_saturated.store(is_log_saturated(host.pace().sync_ms, rate), Ordering::Relaxed);
         if limit > 0 && free >= FREE_CHECKS {
-            let CompactionDebt { level0_files, pending_bytes, buffer_percent, scan_percent, .. } = debt;
-            tracing::warn!(
-                limit,
-                level0_files,
-                scan_percent,
-                pending_bytes,
-                buffer_percent,
-                "compaction is behind: throttling puts"
-            );
+            let CompactionDebt { level0_files, pending_bytes, buffer_percent } = debt;
+            tracing::warn!(limit, level0_files, pending_bytes, buffer_percent, "compaction is behind: throttling puts");
         }
         free = if limit > 0 { 0 } else { free.saturating_add(1) };
         metrics::gauge!("braid_store_put_limit_bytes_per_second").set(limit as f64);
@@ -180,17 +163,13 @@ impl WriteRateLimit {
 #[cfg(test)]
 mod tests {
     use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
-    use braid_proto::id::RegionId;
-    use braid_proto::key::KeyRange;
     use braid_proto::pb::refusal::Reason;
     use braid_proto::pb::{Refusal, RegionResponse, region_request, region_response};
     use futures::future::join_all;
 
     use super::*;
-    use crate::engine::{EngineReadError, LEVEL0_FULL, LEVEL0_SLOW, ScanLimit};
-    use crate::read::read_or_offload;
-    use crate::request_scope::RequestScope;
-    use crate::tests::{EPOCH, TestStore, until};
+    use crate::engine::{LEVEL0_FULL, LEVEL0_SLOW};
+    use crate::tests::{TestStore, until};
 
     const LIMIT: Duration = Duration::from_secs(60);
 
@@ -324,38 +303,6 @@ mod tests {
         db.compact_range_cf(latest, None::<&[u8]>, None::<&[u8]>);
         until("it has caught up", async || !store.context.flow.pace.is_limited()).await;
         assert!(is_put(&store.put(1, "at once", 1).await));
-        stop.send(true).expect("it runs");
-        flow.await.expect("ended");
-        store.close().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_long_scan_beside_large_values_throttles_puts_until_they_are_compacted() {
-        let store = TestStore::open(1);
-        until("it leads", async || is_put(&store.put(1, "a", 1).await)).await;
-        let db = store.host.db();
-        let latest = db.cf_handle("latest").expect("a family");
-        db.set_options_cf(latest, &[("disable_auto_compactions", "true")]).expect("set");
-        for n in 0..LEVEL0_SLOW / 2 {
-            assert!(is_put(&store.put(1, &format!("file {n}"), 1 << 20).await));
-            db.flush_cf(latest).expect("flushed");
-        }
-        let region = store.regions.get(RegionId(1)).expect("a region");
-        for is_long in [false, true] {
-            let scope = RequestScope { epoch: EPOCH, keys: &[KeyRange::user(b"a", b"z")] };
-            let read = read_or_offload(&region, scope, LIMIT, move |_, _, limit| match limit {
-                ScanLimit::Quick if is_long => Err(EngineReadError::LimitExceeded),
-                _ => Ok(()),
-            });
-            assert!(read.await.is_ok());
-            assert_eq!(store.context.flow.has_scanned.load(Ordering::Relaxed), is_long);
-        }
-
-        let (stop, stopped) = watch::channel(false);
-        let flow = tokio::spawn(run(Arc::clone(&store.host), Arc::clone(&store.context.flow), stopped));
-        until("puts are throttled", async || store.context.flow.pace.is_limited()).await;
-        db.compact_range_cf(latest, None::<&[u8]>, None::<&[u8]>);
-        until("it has caught up", async || !store.context.flow.pace.is_limited()).await;
         stop.send(true).expect("it runs");
         flow.await.expect("ended");
         store.close().await;

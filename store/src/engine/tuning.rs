@@ -78,7 +78,7 @@ pub async fn run_tuner(db: Arc<DB>, memory: EngineMemory, free: impl Fn() -> u64
 }
 
 /// Files of live records in level 0 at which they are compacted, if all such files have `latest_bytes`.
-pub(super) fn level0_trigger(latest_bytes: u64) -> u64 {
+fn level0_trigger(latest_bytes: u64) -> u64 {
     (latest_bytes / BYTES_PER_FILE).clamp(LEVEL0_FILES_MIN, LEVEL0_FILES_MAX)
 }
 

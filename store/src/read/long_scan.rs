@@ -100,7 +100,6 @@ async fn offload<T: Send + 'static>(
             (done, _) => return done,
         }
     }
-    region.context().flow.on_long_scan();
     let cancel_guard = CancelGuard::default();
     let waits_on = cancel_guard.is_wanted_fn();
     let slowly = move || {
@@ -117,8 +116,10 @@ async fn offload<T: Send + 'static>(
         if !is_cold && !may_continue() {
             return Err(ScopedReadError::LimitExceeded);
         }
-        let found = region.with_read_view(asked, |view| {
-            read(&view.charged_to(&running_charge), &keys, ScanLimit::While(&may_continue))
+        let found = region.context().read_time.measure(|| {
+            region.with_read_view(asked, |view| {
+                read(&view.charged_to(&running_charge), &keys, ScanLimit::While(&may_continue))
+            })
         });
         let (Err(ScopedReadError::LimitExceeded), Some(bytes)) = (&found, running_charge.lacked()) else {
             return found;
@@ -147,7 +148,7 @@ pub async fn spawn_with_timeout<T: Send + 'static>(
     spawn_with_permit(&PLACES, waits, read, world::off_thread).await
 }
 
-/// The same, once one of `permits` is free. `start` finds the thread.
+/// Runs `read` like [`spawn_with_timeout`], once one of `permits` is free. `start` finds the thread.
 pub(super) async fn spawn_with_permit<T: Send + 'static, E: Display, Done: Future<Output = Result<T, E>>>(
     permits: &'static Semaphore,
     waits: Duration,
