@@ -7,8 +7,9 @@
 //!                             └─ its deadline nears: rejected
 //! ```
 //!
-//! Each store has a *lane* for each [`CallClass`] of calls, so a flooded store or a slow class delays no other. Only measured
-//! [`Saturation`] closes a lane; the latency of calls never does (`docs/decisions/0009-admission-control.md`).
+//! A *lane* is a concurrency limit with a fair queue. A proxy has one lane for each store and [`CallClass`], so a flooded store or a slow class
+//! delays no other. A call in progress holds one of its lane's *slots*. A lane is *closed*, which means limited, only by measured
+//! [`Saturation`], never by the latency of calls (`docs/decisions/0009-admission-control.md`).
 
 mod fair_queue;
 mod limit;
@@ -34,41 +35,46 @@ use fair_queue::{FairQueue, QueuePosition};
 use limit::{CallOutcome, ConcurrencyLimit, LIMIT_MIN};
 pub use limit::{OVERLOAD_MEMORY, PERIOD};
 
-/// So many gets or small writes are no significant load.
+/// The number of concurrent gets or small writes that is no significant load for a store.
 pub const BURST: usize = 256;
-/// A backlog is more than a burst once it is older than this part of a call's time.
+/// A queue or a socket's backlog counts as lasting once its age exceeds a call's timeout divided by this.
 pub const BACKLOG_SHARE: u32 = 4;
-/// A flood's shortest queue is this part of the limit. A call that begins at once costs less CPU than one that is queued first.
+/// The shortest queue of a flooding connection is the limit divided by this. A call that begins at once costs less CPU than one that is queued first.
 const FLOOD_QUEUE_SHARE: usize = 4;
 /// How often a lane with calls reads the saturation.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Calls of one class cost about the same, and need the same resources.
+/// The kind of a call, which selects its lane. Calls of one class cost about the same, and need the same resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CallClass {
+    /// Small writes.
     Write,
     /// Writes that may have to wait for memory.
     LargeWrite,
-    /// Reads of single keys, and of ranges that are known to be small.
+    /// Reads of single keys.
     Get,
-    /// Reads of other ranges.
+    /// Reads of ranges.
     Scan,
 }
 
+/// Why a lane has rejected a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejected {
+    /// The lane serves calls, but cannot serve this call before its deadline.
     Overloaded,
-    /// Its lane serves nothing, which is an outage.
+    /// The lane has not served any call recently, which is an outage.
     Stalled,
 }
 
 type SaturationSource = Arc<dyn Fn(StoreId) -> Saturation + Send + Sync>;
 
+/// All lanes of a proxy.
 pub struct AdmissionControl {
     lanes: RwLock<BTreeMap<(StoreId, CallClass), Arc<AdmissionLane>>>,
     saturation: SaturationSource,
 }
 
+/// The concurrency limit and the queue for one class of calls to one store.
 pub struct AdmissionLane {
     store: StoreId,
     class: CallClass,
@@ -78,7 +84,7 @@ pub struct AdmissionLane {
 
 struct LaneState {
     limit: ConcurrencyLimit,
-    /// Each call is sent the period in which it begins.
+    /// The waiting calls. When its turn comes, a call is sent the number of the current period.
     queue: FairQueue<oneshot::Sender<u64>>,
     next_check: Instant,
     /// The store for which the last call waited longest. Multi-region calls and lease calls need other stores than that of their lane.
@@ -86,11 +92,11 @@ struct LaneState {
     /// When the lane last served a call or was idle, and when a call was last rejected.
     served: Option<Instant>,
     rejected: Option<Instant>,
-    /// Since when calls have been queued, and [`AdmissionLane::tick`] has run.
+    /// Since when calls have been queued without a break. [`AdmissionLane::tick`] runs while this is set.
     queued_since: Option<Instant>,
 }
 
-/// A call in progress.
+/// The slot of an admitted call. Dropping the slot frees it, and reports the outcome of the call to its lane.
 pub struct AdmissionSlot {
     lane: Arc<AdmissionLane>,
     key: SlotKey,
@@ -104,9 +110,9 @@ pub struct AdmissionSlot {
 /// Where a slot is counted.
 #[derive(Clone, Copy)]
 struct SlotKey {
-    /// `None` if it does not count against the limit.
+    /// The period in which the call began. `None` if the slot does not count against the limit.
     period: Option<u64>,
-    /// `None` if it was not taken through the queue.
+    /// The flow that holds the slot. `None` if the call was not queued.
     flow: Option<FlowKey>,
 }
 
@@ -117,7 +123,7 @@ struct EarlyRelease {
     is_released: AtomicBool,
 }
 
-/// A call in the queue. Dropping it takes the call out.
+/// A call in a lane's queue. Dropping this value removes the call from the queue.
 struct QueuedCall<'a> {
     lane: &'a AdmissionLane,
     position: QueuePosition,
@@ -125,11 +131,12 @@ struct QueuedCall<'a> {
 }
 
 impl CallClass {
-    /// Whether a [`BURST`] of its calls is no significant load.
+    /// Whether a [`BURST`] of calls of this class is no significant load.
     fn is_light(self) -> bool {
         matches!(self, Self::Write | Self::Get)
     }
 
+    /// Whether calls of this class need one of the `saturated` resources.
     fn needs(self, saturated: Saturation) -> bool {
         let own = match self {
             Self::Write | Self::LargeWrite => saturated.writes,
@@ -141,11 +148,12 @@ impl CallClass {
 }
 
 impl AdmissionControl {
-    /// `saturation` returns what calls to a store lack, there or in this process.
+    /// Creates admission control without lanes. `saturation` returns the saturated resources of a store, and those of this process.
     pub fn new(saturation: impl Fn(StoreId) -> Saturation + Send + Sync + 'static) -> Self {
         Self { lanes: RwLock::default(), saturation: Arc::new(saturation) }
     }
 
+    /// The lane for calls of `class` to `store`, which is created on first use.
     pub fn lane(&self, store: StoreId, class: CallClass) -> Arc<AdmissionLane> {
         let known = self.lanes.read().get(&(store, class)).cloned();
         let create = || AdmissionLane::new(store, class, Arc::clone(&self.saturation));
@@ -197,7 +205,8 @@ impl AdmissionLane {
         Arc::new(Self { store, class, saturation, state: Mutex::new(state) })
     }
 
-    /// A slot, if one is free. A connection with few `calls` in progress need not wait for the batch of a flood to end.
+    /// Takes a slot without queueing, if one is free. A connection with few `calls` in progress may exceed the limit a little, so that it need not
+    /// wait for a flood's calls to end.
     pub fn try_enter(self: &Arc<Self>, calls: usize, deadline: Instant) -> Option<AdmissionSlot> {
         let mut state = self.state.lock();
         let now = batch::now();
@@ -213,14 +222,16 @@ impl AdmissionLane {
 
     /// Begins a get or a small write of a new connection beside the limit, unless timeouts are common.
     ///
-    /// When many clients connect at once, that takes the CPU. Those that were admitted would go on to their next calls, and starve the queue.
+    /// Many clients that connect at once saturate the CPU. Without this exception, the admitted clients would go on to their next calls, and
+    /// starve the queued ones.
     pub fn try_bypass(self: &Arc<Self>, deadline: Instant) -> Option<AdmissionSlot> {
         let (state, now) = (self.state.lock(), batch::now());
         let may_pass = self.class.is_light() && !state.limit.has_timeouts(now);
         may_pass.then(|| self.slot(None, None, deadline, false))
     }
 
-    /// Waits for a slot. If the proxy `is_crowded`, its last places are kept for flows that have few calls queued.
+    /// Queues a call of `flow` until it gets a slot, or until its `deadline` is too near. If the proxy `is_crowded`, its remaining memory for
+    /// calls is kept for flows that have few calls queued.
     pub async fn enter(
         self: &Arc<Self>,
         flow: FlowKey,
@@ -339,7 +350,7 @@ impl LaneState {
 }
 
 impl AdmissionSlot {
-    /// Ends a call that was answered.
+    /// Frees the slot of a call that was answered, which counts towards the throughput.
     pub fn finish(mut self) {
         self.is_served = true;
     }

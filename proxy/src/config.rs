@@ -23,20 +23,10 @@ pub use connection::ConnectionConfig;
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
 /// etcd's default for `--max-txn-ops`.
 pub const MAX_TXN_OPS: usize = 128;
-/// Maximum number of requests in progress, unless it is [derived from the memory](ProxyConfig::within).
-pub const MAX_IN_FLIGHT: usize = 100_000;
-/// The same for one connection, so that a single client that does not wait for responses cannot lock out the others.
+/// The lowest limit for the requests in progress of one connection. A client that does not wait for responses must not lock out the others.
 pub const MAX_IN_FLIGHT_OF_CLIENT: usize = 25_000;
-/// Maximum number of watches, keep-alives, observers and waits for locks. Each takes about 3.5 KiB.
-pub const MAX_RESTING: usize = 400_000;
-/// The same for one connection, so that a program that forgets to end its watches only locks out itself.
-pub const MAX_RESTING_OF_CLIENT: usize = 20_000;
-/// What a request in progress takes that the budget does not count.
-const REQUEST_BYTES: usize = 8 << 10;
-/// The same for an idle stream.
-const RESTING_BYTES: usize = 4 << 10;
-/// An idle connection with one stream.
-const CONNECTION_BYTES: usize = 40 << 10;
+/// The memory of a request in progress, without its keys and values.
+pub const CALL_BYTES: usize = 8 << 10;
 /// For a single reader, asking the leader how far it is takes as long as asking it for the key. Several readers share one such request.
 pub const FOLLOWER_READS_FROM: usize = 8;
 /// etcd's default for `--watch-progress-notify-interval`.
@@ -79,16 +69,8 @@ pub struct ProxyConfig {
     pub max_txn_ops: usize,
     /// Whether calls are queued and rejected while CPU or disks are saturated.
     pub admission_control: bool,
-    /// Maximum number of requests in progress.
-    pub max_in_flight: usize,
-    /// The same for one connection.
+    /// Maximum number of requests in progress of one connection.
     pub max_in_flight_of_client: usize,
-    /// Maximum number of idle streams and waits.
-    pub max_resting: usize,
-    /// The same for one connection.
-    pub max_resting_of_client: usize,
-    /// Maximum number of client connections, on all ports together.
-    pub max_connections: usize,
     /// From this many requests in progress on, ranges whose leader is elsewhere are served by replicas in this process.
     pub follower_reads_from: usize,
     /// Maximum duration of a request. A shorter timeout of the client takes precedence.
@@ -140,11 +122,7 @@ impl ProxyConfig {
             max_request_bytes: MAX_REQUEST_BYTES,
             max_txn_ops: MAX_TXN_OPS,
             admission_control: true,
-            max_in_flight: MAX_IN_FLIGHT,
             max_in_flight_of_client: MAX_IN_FLIGHT_OF_CLIENT,
-            max_resting: MAX_RESTING,
-            max_resting_of_client: MAX_RESTING_OF_CLIENT,
-            max_connections: usize::MAX,
             follower_reads_from: FOLLOWER_READS_FROM,
             request_timeout: request_timeout(),
             watch_progress_interval: WATCH_PROGRESS_INTERVAL,
@@ -167,14 +145,9 @@ impl ProxyConfig {
         }
     }
 
-    /// Derives the limits for requests and idle streams from `budget`: neither may take more than its size. Connections may take twice
-    /// as much, or twice the `default_bytes` of a budget if that is more: a small budget says nothing about the rest of the memory.
-    pub fn within(self, budget: &MemoryBudget, default_bytes: usize) -> Self {
-        let (max_in_flight, max_resting) = (budget.limit() / REQUEST_BYTES, budget.limit() / RESTING_BYTES);
-        let max_in_flight_of_client = self.max_in_flight_of_client.max(max_in_flight / 4);
-        let max_resting_of_client = self.max_resting_of_client.max(max_resting / 20);
-        let max_connections = budget.limit().max(default_bytes) / (CONNECTION_BYTES / 2);
-        Self { max_in_flight, max_in_flight_of_client, max_resting, max_resting_of_client, max_connections, ..self }
+    /// Lets one connection have as many requests in progress as take a quarter of the limit of `budget`, if that is more.
+    pub fn within(self, budget: &MemoryBudget) -> Self {
+        Self { max_in_flight_of_client: self.max_in_flight_of_client.max(budget.limit() / 4 / CALL_BYTES), ..self }
     }
 
     /// Maximum size of a received gRPC message.
@@ -193,7 +166,7 @@ impl fmt::Debug for ProxyConfig {
             .field("peer_urls", &self.peer_urls)
             .field("max_request_bytes", &self.max_request_bytes)
             .field("max_txn_ops", &self.max_txn_ops)
-            .field("max_in_flight", &self.max_in_flight)
+            .field("max_in_flight_of_client", &self.max_in_flight_of_client)
             .field("request_timeout", &self.request_timeout)
             .field("watch_progress_interval", &self.watch_progress_interval)
             .finish_non_exhaustive()

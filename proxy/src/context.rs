@@ -17,7 +17,6 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
-use crate::txn_hints::TxnHints;
 use crate::admission::AdmissionControl;
 use crate::audit;
 use crate::auth::{Auth, Caller, CredentialsRef, RightsAge, UserCredentials};
@@ -28,6 +27,7 @@ use crate::read_state::page_counts::PageCounts;
 use crate::read_state::read_revision_wait::ReadRevisionWait;
 use crate::read_state::seen_revision::SeenRevision;
 use crate::request_recorder::RequestRecorder;
+use crate::txn_hints::TxnHints;
 use crate::watch_starts::WatchStarts;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Timeouts;

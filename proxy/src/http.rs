@@ -17,6 +17,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
+use braid_common::budget::Overhead;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use serde_json::json;
@@ -141,8 +142,8 @@ async fn vars(State(context): State<Arc<ProxyContext>>) -> Response {
 
 async fn metrics(State(context): State<Arc<ProxyContext>>) -> Response {
     metrics::gauge!("braid_proxy_queued").set(context.admission.waiting() as f64);
-    metrics::gauge!("braid_proxy_queued_bytes").set(context.inbox.held() as f64);
-    let resting = context.resting.count();
+    metrics::gauge!("braid_proxy_queued_bytes").set(context.budget().overhead(Overhead::Message) as f64);
+    let resting = context.in_flight.resting();
     metrics::gauge!("braid_proxy_in_flight").set((context.in_flight.count() + resting) as f64);
     metrics::gauge!("braid_proxy_resting").set(resting as f64);
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], (context.config.metrics)()).into_response()

@@ -1,25 +1,22 @@
-//! Limits the requests in progress: for each client, so that none can lock out the others, and for all clients together.
+//! Charges the calls, streams and watches of clients to the [memory budget](braid_common::budget), and gives each connection its share.
 //!
-//! Active requests and idle streams are counted separately. A watch, a keep-alive stream or a wait for a lock only takes a few kilobytes of
-//! memory while it exists. What requests hold beyond that is paid for in [`braid_common::budget`].
-//!
-//! The shared limits of idle streams and of watches have a reserve beyond them. A connection may use it while it has fewer than the reserve
-//! has left. So one that leaks them locks out only itself, and each further one takes at most half of the rest.
+//! A connection's streams and watches may take twice as much memory as they leave to others. So a connection that leaks them locks out only
+//! itself, and each further one leaves a third of the rest. A connection's other calls are limited by their number.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use braid_common::budget::MemoryBudget;
-use braid_proto::limits_reached;
+use braid_common::budget::{MemoryBudget, Overhead, OverheadCharge};
 pub use braid_proto::limits_reached::too_many;
 use braid_proto::pb::ClientBound;
+use braid_proto::{error, limits_reached};
 use braid_world::world;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::admission::FlowKey;
-use crate::config::ProxyConfig;
+use crate::config::{CALL_BYTES, ProxyConfig};
 
 pub mod connections;
 pub(crate) mod expiry;
@@ -30,205 +27,211 @@ use expiry::ResponseExpiry;
 use flood::FloodScore;
 use unsent::UnsentTracker;
 
-/// What an idle watch takes in proxy and store. All watches may take as much as the budget, besides it.
-pub(crate) const WATCH_BYTES: usize = 1_400;
-/// The reserve is the limit divided by this.
-const RESERVE_SHARE: usize = 8;
-/// A rejected client is reported as the cause if it has more than a shared limit divided by this.
-const CAUSE_SHARE: usize = 32;
+/// The memory of an idle stream or of a wait for a lock.
+pub const STREAM_BYTES: usize = 4 << 10;
+/// The memory of an idle watch in proxy and store, without its keys.
+const WATCH_BYTES: usize = 1_400;
+/// A connection's streams and watches may take this many times the memory that is left for others.
+const SHARE_FACTOR: usize = 2;
+/// A rejected connection is reported as a leak if it holds more than the limit for request data divided by this.
+const LEAK_SHARE: usize = 32;
 /// A connection is new until it has sent more requests than this.
 const NEW_REQUESTS: usize = 16;
 
-/// A counter of requests in progress, with a limit.
-#[derive(Debug)]
-pub struct InFlightLimit {
-    count: AtomicUsize,
-    max: usize,
-}
+/// The calls and streams of all clients of a proxy.
+#[derive(Clone, Debug)]
+pub struct InFlight(MemoryBudget);
 
-/// One request in progress. It ends when this is dropped.
-#[derive(Debug)]
-pub struct InFlightPermit {
-    of: Arc<InFlightLimit>,
-}
-
-impl InFlightLimit {
-    /// Allows at most `max` at a time.
-    pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { count: AtomicUsize::new(0), max })
-    }
-
-    /// Starts one; `None` if there are too many.
-    pub fn begin(self: &Arc<Self>) -> Option<InFlightPermit> {
-        self.begin_below(self.max)
-    }
-
-    /// The same, but it may use the reserve. [`ClientInFlight::may_rest`] must have allowed it.
-    pub fn begin_with_reserve(self: &Arc<Self>) -> Option<InFlightPermit> {
-        self.begin_below(self.max_with_reserve())
-    }
-
-    fn max_with_reserve(&self) -> usize {
-        self.max.saturating_add(self.max / RESERVE_SHARE)
-    }
-
-    fn begin_below(self: &Arc<Self>, max: usize) -> Option<InFlightPermit> {
-        let ticket = InFlightPermit { of: Arc::clone(self) };
-        // Dropping the ticket of a rejected request corrects the count.
-        (self.count.fetch_add(1, Ordering::Relaxed) < max).then_some(ticket)
-    }
-
-    pub fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed)
-    }
-
-    pub fn is_half_full(&self) -> bool {
-        self.count() > self.max / 2
-    }
-
-    /// Whether the rest should be left to clients that have few requests.
-    pub fn is_nearly_full(&self) -> bool {
-        self.count() > self.max - self.max / 4
-    }
-}
-
-impl Drop for InFlightPermit {
-    fn drop(&mut self) {
-        self.of.count.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Counts a watch for its connection and its proxy until it is dropped.
-#[derive(Debug)]
-pub struct WatchPermit {
-    of: [Arc<InFlightLimit>; 2],
-    weight: usize,
-}
-
-impl Drop for WatchPermit {
-    fn drop(&mut self) {
-        for watches in &self.of {
-            watches.count.fetch_sub(self.weight, Ordering::Relaxed);
-        }
-    }
-}
-
-/// The requests in progress of one client, which is one connection.
+/// The calls, streams and watches of one connection.
 #[derive(Debug)]
 pub struct ClientInFlight {
-    requests: Arc<InFlightLimit>,
-    resting: Arc<InFlightLimit>,
-    /// How many requests it has sent, counted until it is no longer new.
+    budget: MemoryBudget,
+    /// The number of calls that are in progress or queued, and its limit.
+    requests: AtomicUsize,
+    requests_max: usize,
+    /// The memory of the connection's streams and watches.
+    idle_bytes: AtomicUsize,
+    /// How many requests the connection has sent, counted until it is no longer new.
     sent: AtomicUsize,
-    /// Its watches on all streams.
-    watches: Arc<InFlightLimit>,
-    /// Its address.
+    /// The client's address.
     pub(crate) from: String,
-    /// Its requests without a user.
+    /// The flow of the connection's requests that name no user.
     pub(crate) flow: FlowKey,
     pub(crate) unsent: Arc<UnsentTracker>,
     pub(crate) expiry: Arc<ResponseExpiry>,
     score: Mutex<FloodScore>,
 }
 
+/// Counts a call, a stream or a watch for its connection and in the budget, until the permit is dropped.
+#[derive(Debug)]
+pub struct ClientPermit {
+    client: Arc<ClientInFlight>,
+    is_idle: bool,
+    charge: OverheadCharge,
+}
+
+impl InFlight {
+    pub fn new(budget: MemoryBudget) -> Self {
+        Self(budget)
+    }
+
+    /// Charges a task that may outlive the call that started it. Returns `None` if there is no room.
+    pub fn begin(&self) -> Option<OverheadCharge> {
+        self.0.try_take_overhead(Overhead::Call, CALL_BYTES)
+    }
+
+    /// Charges a task that may outlive the wait for a lock that started it. Returns `None` if there is no room.
+    pub fn begin_resting(&self) -> Option<OverheadCharge> {
+        self.0.try_take_overhead(Overhead::Stream, STREAM_BYTES)
+    }
+
+    /// The number of calls that are in progress or queued, without idle streams.
+    pub fn count(&self) -> usize {
+        self.0.overhead(Overhead::Call) / CALL_BYTES
+    }
+
+    /// The number of idle streams and of waits for locks.
+    pub fn resting(&self) -> usize {
+        self.0.overhead(Overhead::Stream) / STREAM_BYTES
+    }
+
+    /// Whether calls take more than half of the memory that they may take.
+    pub fn is_half_full(&self) -> bool {
+        self.count() > self.capacity() / 2
+    }
+
+    /// Whether the remaining memory for calls should be left to clients that have few.
+    pub fn is_nearly_full(&self) -> bool {
+        let capacity = self.capacity();
+        self.count() > capacity - capacity / 4
+    }
+
+    /// The share of their memory that arriving and queued requests take, from 0 to 1.
+    pub fn message_fill(&self) -> f64 {
+        let held = self.0.overhead(Overhead::Message);
+        held as f64 / (held + self.0.room(Overhead::Message)).max(1) as f64
+    }
+
+    fn capacity(&self) -> usize {
+        self.count() + self.0.room(Overhead::Call) / CALL_BYTES
+    }
+}
+
 impl ClientInFlight {
-    /// A client at `from`, without requests.
+    /// A connection from the address `from`, without requests.
     pub fn new(config: &ProxyConfig, budget: &MemoryBudget, from: String) -> Arc<Self> {
-        let requests = InFlightLimit::new(config.max_in_flight_of_client);
-        let flow = FlowKey::new(host_of(&from), world::random_u64());
-        let resting = InFlightLimit::new(config.max_resting_of_client);
-        let (sent, watches) = (AtomicUsize::new(0), InFlightLimit::new(usize::MAX));
-        let (unsent, expiry) = (UnsentTracker::new(budget.clone()), ResponseExpiry::new(budget.clone()));
-        Arc::new(Self { requests, resting, sent, watches, from, flow, unsent, expiry, score: Mutex::default() })
+        Arc::new(Self {
+            budget: budget.clone(),
+            requests: AtomicUsize::new(0),
+            requests_max: config.max_in_flight_of_client,
+            idle_bytes: AtomicUsize::new(0),
+            sent: AtomicUsize::new(0),
+            flow: FlowKey::new(host_of(&from), world::random_u64()),
+            from,
+            unsent: UnsentTracker::new(budget.clone()),
+            expiry: ResponseExpiry::new(budget.clone()),
+            score: Mutex::default(),
+        })
     }
 
-    /// The number of its requests that are in progress or wait.
+    /// The number of the connection's calls that are in progress or queued.
     pub fn requests(&self) -> usize {
-        self.requests.count()
+        self.requests.load(Ordering::Relaxed)
     }
 
-    /// Whether it has sent only a few requests so far.
+    /// Whether the connection has sent only a few requests so far.
     pub(crate) fn is_new(&self) -> bool {
         self.sent.load(Ordering::Relaxed) <= NEW_REQUESTS
     }
 
-    /// Whether it has half of the requests that it may have.
+    /// Whether the connection has more than half of the calls that it may have.
     pub fn is_half_full(&self) -> bool {
-        self.requests.is_half_full()
+        self.requests() > self.requests_max / 2
     }
 
-    /// Whether it floods.
+    /// The score that tells whether the connection floods the proxy.
     pub(crate) fn score(&self) -> MutexGuard<'_, FloodScore> {
         self.score.lock()
     }
 
-    /// Starts a call. `rests` says whether it is mostly idle.
+    /// Starts a call that is not mostly idle. `lacks_leader` says whether calls pile up because of an outage, rather than because of load.
     ///
     /// # Errors
-    /// The client has reached its limit.
-    pub fn begin(&self, rests: bool) -> Result<InFlightPermit, Status> {
-        if !rests && self.is_new() {
+    /// The connection has reached its limit, or the budget has no room.
+    pub fn begin_call(self: &Arc<Self>, lacks_leader: impl FnOnce() -> bool) -> Result<ClientPermit, Status> {
+        if self.is_new() {
             self.sent.fetch_add(1, Ordering::Relaxed);
         }
-        let (own, bound) = match rests {
-            true => (&self.resting, ClientBound::RestingOfOne),
-            false => (&self.requests, ClientBound::RequestsOfOne),
+        if self.requests() >= self.requests_max {
+            return Err(self.reject_call());
+        }
+        let Some(charge) = self.budget.try_take_overhead(Overhead::Call, CALL_BYTES) else {
+            return Err(if lacks_leader() { error::NO_LEADER.into() } else { too_many(ClientBound::Requests) });
         };
-        own.begin().ok_or_else(|| self.rejects(bound, own.max))
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        Ok(ClientPermit { client: Arc::clone(self), is_idle: false, charge })
     }
 
-    /// Whether it may add an idle stream to `all`. Records a rejection.
-    pub fn may_rest(&self, all: &InFlightLimit) -> bool {
-        self.may_add(1, self.resting.count(), all, ClientBound::Resting, None)
+    /// Starts a call that is mostly idle.
+    ///
+    /// # Errors
+    /// The connection has used up its share, or the budget has no room.
+    pub fn begin_stream(self: &Arc<Self>) -> Result<ClientPermit, Status> {
+        self.begin_idle(Overhead::Stream, STREAM_BYTES, None)
     }
 
-    /// Counts a watch of `user` here and in `all`, or records a rejection. A watch with long keys counts as several. Concurrent calls can
-    /// exceed the limit by one watch per thread.
-    pub fn begin_watch(&self, all: &Arc<InFlightLimit>, range_bytes: usize, user: Option<&str>) -> Option<WatchPermit> {
-        // The range is kept in the proxy and at its source.
-        let weight = 1 + 2 * range_bytes / WATCH_BYTES;
-        if !self.may_add(weight, self.watches.count(), all, ClientBound::Memory, user) {
-            return None;
-        }
-        let of = [Arc::clone(all), Arc::clone(&self.watches)];
-        for watches in &of {
-            watches.count.fetch_add(weight, Ordering::Relaxed);
-        }
-        Some(WatchPermit { of, weight })
+    /// Starts a watch of `user`, whose start and end keys have `range_bytes`. Returns `None` if there is no room.
+    pub fn begin_watch(self: &Arc<Self>, range_bytes: usize, user: Option<&str>) -> Option<ClientPermit> {
+        // The range is kept in the proxy and at its store.
+        self.begin_idle(Overhead::Watch, WATCH_BYTES + 2 * range_bytes, user).ok()
     }
 
-    /// Whether it may add `more` to its `own` of `all`. A rejection that it has not caused is recorded as `bound`.
-    fn may_add(&self, more: usize, own: usize, all: &InFlightLimit, bound: ClientBound, user: Option<&str>) -> bool {
-        let count = all.count() + more;
-        if count <= all.max || count + own <= all.max_with_reserve() {
-            return true;
-        }
-        if own <= all.max / CAUSE_SHARE {
-            limits_reached::record_rejection(bound);
-            return false;
-        }
-        limits_reached::note_leaking_client(&self.from, own);
-        if limits_reached::reached(ClientBound::RestingOfOne) {
-            tracing::warn!(from = self.from, user, open = own, "a connection has too many watches or streams open");
-        }
-        false
+    /// Charges a buffer of `bytes` that the connection keeps until it ends. Returns `None` if there is no room.
+    pub fn keep_buffer(self: &Arc<Self>, bytes: usize) -> Option<ClientPermit> {
+        self.begin_idle(Overhead::Connection, bytes, None).ok()
     }
 
-    fn rejects(&self, bound: ClientBound, max: usize) -> Status {
-        if bound == ClientBound::RequestsOfOne {
-            self.score().note_rejected(Instant::now());
-        } else {
-            limits_reached::note_leaking_client(&self.from, max);
+    fn begin_idle(self: &Arc<Self>, kind: Overhead, bytes: usize, user: Option<&str>) -> Result<ClientPermit, Status> {
+        let (own, limit) = (self.idle_bytes.load(Ordering::Relaxed), self.budget.limit());
+        let is_within_share = own + bytes <= self.budget.idle_room().saturating_mul(SHARE_FACTOR).min(limit);
+        if !is_within_share && own > limit / LEAK_SHARE {
+            return Err(self.reject_leak(own, user));
         }
-        let has = match bound {
-            ClientBound::RestingOfOne => "watches, keep-alives and lock waits: cancel those that are no longer needed",
-            _ => "requests in progress: wait for responses before sending more",
-        };
-        let why = format!("braid: this connection has reached its limit of {max} {has}");
-        if limits_reached::reached(bound) {
+        let charge = is_within_share.then(|| self.budget.try_take_overhead(kind, bytes)).flatten();
+        let charge = charge.ok_or_else(|| too_many(ClientBound::Resting))?;
+        self.idle_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(ClientPermit { client: Arc::clone(self), is_idle: true, charge })
+    }
+
+    fn reject_call(&self) -> Status {
+        self.score().note_rejected(Instant::now());
+        let why = format!(
+            "braid: this connection has reached its limit of {} requests in progress: wait for responses before sending more",
+            self.requests_max
+        );
+        if limits_reached::reached(ClientBound::RequestsOfOne) {
             tracing::warn!(from = self.from, "{why}");
         }
         Status::resource_exhausted(why)
+    }
+
+    fn reject_leak(&self, bytes: usize, user: Option<&str>) -> Status {
+        limits_reached::note_leaking_client(&self.from, bytes);
+        if limits_reached::reached(ClientBound::RestingOfOne) {
+            tracing::warn!(from = self.from, user, bytes, "a connection has too many watches or streams open");
+        }
+        Status::resource_exhausted(
+            "braid: this connection has reached its limit of watches, keep-alives and lock waits: cancel those that are no longer needed",
+        )
+    }
+}
+
+impl Drop for ClientPermit {
+    fn drop(&mut self) {
+        match self.is_idle {
+            true => self.client.idle_bytes.fetch_sub(self.charge.bytes(), Ordering::Relaxed),
+            false => self.client.requests.fetch_sub(1, Ordering::Relaxed),
+        };
     }
 }
 
@@ -243,40 +246,46 @@ mod tests {
 
     use super::*;
 
+    fn client(budget: &MemoryBudget) -> Arc<ClientInFlight> {
+        let config = ProxyConfig { max_in_flight_of_client: 3, ..ProxyConfig::new(ClusterId(1), 1, "p1") };
+        ClientInFlight::new(&config, budget, String::new())
+    }
+
     #[test]
     fn each_client_that_leaks_watches_leaves_some_for_the_next() {
-        let (config, all) = (ProxyConfig::new(ClusterId(1), 1, "p1"), InFlightLimit::new(800));
-        let clients = [(); 3].map(|()| ClientInFlight::new(&config, &MemoryBudget::default(), String::new()));
-        for (range_bytes, counts) in [(10, [800, 50, 25]), (2 * WATCH_BYTES, [160, 10, 5])] {
+        let budget = MemoryBudget::new(720 * WATCH_BYTES);
+        let clients = [(); 3].map(|()| client(&budget));
+        for (range_bytes, counts) in [(0, [720, 240, 80]), (2 * WATCH_BYTES, [144, 48, 16])] {
             let leak = |client: &Arc<ClientInFlight>| {
-                std::iter::from_fn(|| client.begin_watch(&all, range_bytes, None)).collect::<Vec<_>>()
+                std::iter::from_fn(|| client.begin_watch(range_bytes, None)).collect::<Vec<_>>()
             };
             let leaked = clients.each_ref().map(leak);
             assert_eq!(leaked.each_ref().map(Vec::len), counts);
+            assert!(clients[0].begin_stream().is_err(), "streams and watches have one share");
+            assert!(clients[0].begin_call(|| false).is_ok() && client(&budget).begin_stream().is_ok());
             drop(leaked);
-            assert_eq!((all.count(), clients[0].watches.count()), (0, 0));
+            assert_eq!((budget.used(), clients[0].idle_bytes.load(Ordering::Relaxed)), (0, 0));
         }
     }
 
     #[test]
     fn connection_is_new_for_its_first_requests() {
-        let config = ProxyConfig::new(ClusterId(1), 1, "p1");
-        let client = ClientInFlight::new(&config, &MemoryBudget::default(), String::new());
-        let new = (0..100).filter(|number| client.begin(number % 2 == 0).is_ok() && client.is_new());
+        let client = client(&MemoryBudget::default());
+        let begin =
+            |number: u32| if number.is_multiple_of(2) { client.begin_stream() } else { client.begin_call(|| false) };
+        let new = (0..100).filter(|number| begin(*number).is_ok() && client.is_new());
         assert_eq!(new.count(), 2 * NEW_REQUESTS + 1);
     }
 
     #[test]
-    fn counts_and_refuses_beyond_the_bound() {
-        let in_flight = InFlightLimit::new(2);
-        let first = in_flight.begin();
-        let second = in_flight.begin();
-        assert!(first.is_some() && second.is_some());
-        assert!(in_flight.begin().is_none());
-        assert_eq!(in_flight.count(), 2);
-        drop(first);
-        assert!(in_flight.begin().is_some());
-        drop(second);
-        assert_eq!(in_flight.count(), 0);
+    fn calls_are_limited_for_each_connection_and_by_the_budget() {
+        let budget = MemoryBudget::with_total(4 * CALL_BYTES, 1 << 30);
+        let (all, clients) = (InFlight::new(budget.clone()), [client(&budget), client(&budget)]);
+        let calls =
+            clients.each_ref().map(|it| std::iter::from_fn(|| it.begin_call(|| false).ok()).collect::<Vec<_>>());
+        assert_eq!((calls.each_ref().map(Vec::len), all.count(), all.is_nearly_full()), ([3, 1], 4, true));
+        assert_eq!(clients[1].begin_call(|| true).expect_err("no room").message(), error::NO_LEADER.message);
+        drop(calls);
+        assert_eq!((all.count(), all.is_half_full(), clients[0].requests()), (0, false, 0));
     }
 }

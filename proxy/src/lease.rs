@@ -9,8 +9,8 @@
 //! | LeaseTimeToLive | the lease's region and, for the keys, all regions that may have some ([`keys`]) |
 //! | LeaseLeases | all regions that hold records |
 //!
-//! If a call needs a region that is lost, the error names it. Clients would take a timeout for a temporary problem, and repeat reads for
-//! many minutes.
+//! If a call needs a region that is lost, the error names that region. Clients would take a timeout for a temporary problem, and repeat
+//! reads for many minutes.
 
 pub mod grant;
 pub mod keep_alive;
@@ -174,8 +174,8 @@ impl Lease for LeaseService {
 
 /// Revokes a lease. When this returns, the lease and all its keys are gone, at the returned revision if it had any keys.
 ///
-/// A revocation with an unknown outcome is not retried: if the first one is late, it could hit a lease that was granted again with the same
-/// id.
+/// A revocation with an unknown outcome is not retried. Otherwise the first request could arrive after the retry has succeeded, and hit a
+/// lease that was granted again with the same id.
 async fn revoke(context: &ProxyContext, id: i64, timeouts: Timeouts) -> Result<i64, Status> {
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
     match call_lease_region(context, id, &op, timeouts).await? {

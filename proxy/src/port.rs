@@ -7,6 +7,7 @@ mod http2;
 mod load_shed;
 pub(crate) mod memory_charge;
 mod poll_budget;
+mod read_buffer;
 pub mod request_filter;
 pub mod serve;
 mod write_buffer;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use braid_common::budget::MemoryBudget;
 use braid_placement_client::{PlacementClient, ProcessSampler, RevisionClient, report_steps};
 use braid_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use braid_proto::etcd::etcdserverpb::cluster_server::ClusterServer;
@@ -25,7 +24,6 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
-use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::admission::AdmissionControl;
 use crate::auth::Auth;
@@ -40,11 +38,10 @@ use crate::cluster::maintenance::MaintenanceService;
 use crate::config::ProxyConfig;
 use crate::console;
 use crate::context::ProxyContext;
-use crate::context::watch_starts::WatchStarts;
+use crate::grpc_health::HealthService;
 use crate::heartbeat::Heartbeater;
 use crate::http;
-use crate::in_flight::InFlightLimit;
-use crate::in_flight::connections::ConnectionLimit;
+use crate::in_flight::InFlight;
 use crate::kv::KvService;
 use crate::lease::LeaseService;
 use crate::metrics::call_metrics::CallMetrics;
@@ -60,8 +57,8 @@ use crate::restore::{PART_BYTES_MAX, RestoreService};
 use crate::watch::EventSource;
 use crate::watch::service::WatchService;
 use crate::watch::shards::WatchShards;
+use crate::watch_starts::WatchStarts;
 use braid_store_client::RegionClient;
-use braid_store_client::locks::LockHints;
 
 /// A running proxy. It serves clients wherever [`Proxy::serve`] is called.
 pub struct Proxy {
@@ -87,30 +84,22 @@ impl Proxy {
         member_metrics::set_identity(config.member_id);
         let seen = Arc::default();
         let heartbeater = Heartbeater::new(Arc::clone(&placement), Arc::clone(&regions), &config);
-        let inbox = MemoryBudget::new(Self::inbox_bytes(regions.budget().limit()));
-        let request_share = MemoryBudget::new(regions.budget().limit() / 2);
-        let in_flight = InFlightLimit::new(config.max_in_flight);
-        let admission = admission(&config, Arc::clone(&regions), Arc::clone(&in_flight));
+        let (request_share, in_flight) = (regions.budget().half(), InFlight::new(regions.budget().clone()));
+        let admission = admission(&config, Arc::clone(&regions), in_flight.clone());
         let context = Arc::new(ProxyContext {
             regions,
-            lock_hints: LockHints::default(),
-            write_streak: Default::default(),
-            txn_concurrency: Default::default(),
+            txn_hints: Default::default(),
             get_bounds: Default::default(),
             page_counts: Default::default(),
-            small_ranges: Default::default(),
             placement: Arc::clone(&placement),
             auth: Auth::new(&config.auth),
             heartbeater,
             requests: RequestRecorder::new(&config),
             admission,
-            inbox,
             request_share,
             rereads: Arc::default(),
             measuring: tokio::sync::Mutex::default(),
             in_flight,
-            resting: InFlightLimit::new(config.max_resting),
-            connections: ConnectionLimit::new(config.max_connections),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),
             seen,
             sequencer: numbers,
@@ -127,6 +116,8 @@ impl Proxy {
         );
         let source = Arc::clone(&watches);
         context.heartbeater.set_held_back(move || source.held_back());
+        let auth = Arc::clone(&context.auth);
+        context.heartbeater.set_lacks_users_for(move || auth.lacks_users_for());
         let watch = WatchService::of(&context, Arc::clone(&watches) as Arc<dyn EventSource>, stopped.clone());
         let recipes =
             RecipeContext::new(Arc::clone(&context), Arc::clone(&watches) as Arc<dyn EventSource>, stopped.clone());
@@ -137,11 +128,6 @@ impl Proxy {
         let following = tokio::spawn(auth.follow(placement, context.config.cluster_id, context.config.member_id));
         let reporting = tokio::spawn(report(Arc::clone(&context), front.call_metrics()));
         Self { context, watches, client_service: front, stop, heartbeat, following, reporting }
-    }
-
-    /// The memory for incoming and queued requests, which a proxy takes in addition to a budget of `budget_bytes`.
-    pub fn inbox_bytes(budget_bytes: usize) -> usize {
-        budget_bytes / 8 * 5
     }
 
     /// Serves all connections to a port until [`Proxy::stop`]. May be called for several ports. When it stops, running requests have
@@ -178,7 +164,7 @@ impl Proxy {
 
     /// Number of requests in progress, including idle streams.
     pub fn in_flight(&self) -> usize {
-        self.context.in_flight.count() + self.context.resting.count()
+        self.context.in_flight.count() + self.context.in_flight.resting()
     }
 
     /// Number of requests that wait for their turn.
@@ -223,7 +209,7 @@ async fn report(context: Arc<ProxyContext>, calls: Arc<CallMetrics>) {
 }
 
 /// Admission control that acts on this process's CPU and memory for calls, and on what the stores report.
-fn admission(config: &ProxyConfig, regions: Arc<RegionClient>, in_flight: Arc<InFlightLimit>) -> AdmissionControl {
+fn admission(config: &ProxyConfig, regions: Arc<RegionClient>, in_flight: InFlight) -> AdmissionControl {
     if !config.admission_control {
         return AdmissionControl::new(|_| Default::default());
     }
@@ -273,9 +259,6 @@ fn other_services(
                 .max_decoding_message_size(PART_BYTES_MAX)
                 .accept_compressed(GZIP),
         )
-        // The service name "" is SERVING from the start.
-        .add_service(
-            HealthServer::new(HealthService::from_health_reporter(HealthReporter::new())).accept_compressed(GZIP),
-        );
+        .add_service(HealthServer::new(HealthService(Arc::clone(context))).accept_compressed(GZIP));
     http::add_to(routes.into_axum_router().merge(console::routes()), Arc::clone(context)).with_state(())
 }

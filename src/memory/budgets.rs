@@ -1,12 +1,12 @@
 //! Divides the memory of the machine, or of the process's control group, among the parts of a process.
 //!
-//! Requests come first, because their share decides what can be served. Write buffers and raft's queues follow. Caches only add speed, so
+//! Clients come first, because their share decides what can be served. Write buffers and raft's queues follow. Caches only add speed, so
 //! they get what is left. A flag replaces one share and leaves the others unchanged.
 
 use std::path::Path;
 
+use braid_common::budget::MemoryBudget;
 use braid_host::config::RaftQueues;
-use braid_proxy::Proxy;
 use braid_world::resource_limits::memory;
 use tracing::warn;
 
@@ -71,9 +71,13 @@ impl StoreShares {
     }
 }
 
-/// What all requests of this process may hold together.
-pub fn request_memory() -> u64 {
-    request_budget(memory_here())
+/// The budget for the clients of this process. `request_bytes` is `--request-memory-bytes`. Raising that flag raises the total in
+/// proportion. Lowering it leaves the total as it is, because it says nothing about the rest of the memory.
+pub fn client_budget(request_bytes: Option<u64>) -> MemoryBudget {
+    let default = request_budget(memory_here());
+    let [limit, default] =
+        [request_bytes.unwrap_or(default), default].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+    MemoryBudget::with_total(limit, MemoryBudget::total_for(limit.max(default)))
 }
 
 fn request_budget(memory: u64) -> u64 {
@@ -83,10 +87,9 @@ fn request_budget(memory: u64) -> u64 {
 /// The sum of the shares that belong to no store.
 fn outside_stores(memory: u64, has_proxy: bool) -> u64 {
     let budget = request_budget(memory);
-    let inbox = if has_proxy { Proxy::inbox_bytes(budget as usize) as u64 } else { 0 };
-    // An allowance, not a limit: for regions, connections, calls, idle watches, and what the allocators have not returned yet.
-    let uncounted = memory / 16;
-    BASE_BYTES + budget + inbox + uncounted
+    // A store has no clients' connections. Its allowance is for those of proxies, and for their watches.
+    let clients = if has_proxy { MemoryBudget::total_for(budget as usize) as u64 } else { budget + memory / 16 };
+    BASE_BYTES + clients
 }
 
 fn memory_here() -> u64 {

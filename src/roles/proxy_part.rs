@@ -23,7 +23,6 @@ use super::store_part::StorePart;
 use crate::args::groups::ClientArgs;
 use crate::args::types::Url;
 use crate::listen::WaitingPorts;
-use crate::memory::budgets;
 
 /// When the process stops, how long running requests may take to finish.
 const GRACE: Duration = Duration::from_secs(5);
@@ -129,7 +128,7 @@ impl ProxyPart {
             metrics: process.render(),
             ..ProxyConfig::new(identity.cluster_id, identity.member_id, identity.name)
         }
-        .within(links.regions.budget(), usize::try_from(budgets::request_memory()).unwrap_or(usize::MAX));
+        .within(links.regions.budget());
         let proxy =
             Proxy::start(config, Arc::clone(&links.placement), Arc::clone(&links.numbers), Arc::clone(&links.regions));
         let mut serving = JoinSet::new();

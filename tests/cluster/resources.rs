@@ -1,7 +1,9 @@
 //! Overload, and limits on memory, disk space and open files.
 
+mod connection_memory;
 mod disk_space;
 mod full_disk;
+mod long_names;
 mod memory;
 mod os_limits;
 mod overload;

@@ -1,19 +1,24 @@
-//! The memory that all requests of a process may hold together, in its proxy and in its stores.
+//! The memory that all clients of a process may take together, in its proxy and in its stores.
 //!
-//! Code that collects or receives something takes a [`MemoryCharge`] first, and waits or is rejected if there is no room. A charge can be
+//! The budget has one [total](MemoryBudget::total). It pays for *request data*, which is the keys and values of requests in progress, and for
+//! [`Overhead`], such as connections and watches. Request data also has a [limit](MemoryBudget::limit) of its own.
+//!
+//! Code that collects request data takes a [`MemoryCharge`] first, and waits or is rejected if there is no room. A charge can be
 //! [attached](MemoryCharge::attach) to the bytes that it pays for. It then lasts as long as they do, whoever has them by then: a response is
 //! counted from the store's read until the socket has taken it, and nothing in between has to know.
 //!
 //! | What a request holds | It is rejected beyond |
 //! |---|---|
-//! | Less than [`UNCOUNTED_BYTES`] | Never. The number of requests is limited instead |
-//! | Up to [`SMALL_BYTES`] | The whole budget |
+//! | Less than [`UNCOUNTED_BYTES`] | Never. The overhead of its call covers that |
+//! | Up to [`SMALL_BYTES`] | All that is [available](MemoryBudget::available) |
 //! | More | Seven eighths, so that small requests go on |
 //!
 //! What cannot be rejected any more, such as the response to a write, is [counted anyway](MemoryBudget::take_anyway). Others are then rejected
 //! sooner.
 //!
 //! A request that finds no room after it has begun gets a [shortage](MemoryBudget::shortage), and its proxy repeats it.
+
+mod overhead;
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -32,6 +37,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
+pub use overhead::{Overhead, OverheadCharge};
+
 /// Less than this is not counted: a request in progress takes about as much by itself.
 pub const UNCOUNTED_BYTES: usize = 4 << 10;
 /// A request that holds up to this much may use the part of the budget that larger ones leave free.
@@ -45,14 +52,19 @@ const GROUP_BYTES: usize = 64 << 10;
 /// The time between two checks of a request that waits. Waking it would make every release more expensive.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Clones share it.
+/// The memory budget of a process. Clones share their counters.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget(Arc<BudgetState>);
 
 #[derive(Debug)]
 struct BudgetState {
+    total: usize,
     limit: usize,
     held: AtomicUsize,
+    /// The bytes of each kind of [`Overhead`].
+    overhead: [AtomicUsize; Overhead::COUNT],
+    /// Set for the [half](MemoryBudget::half) of another budget.
+    whole: Option<MemoryBudget>,
     /// Small and large writes that wait for room.
     writes: [WaitQueue; 2],
 }
@@ -77,29 +89,56 @@ pub struct RunningCharge<'a> {
 }
 
 impl Default for MemoryBudget {
-    /// That of a process with 4 GiB.
+    /// The budget of a process with 4 GiB.
     fn default() -> Self {
         Self::new(1 << 30)
     }
 }
 
 impl MemoryBudget {
+    /// A budget with this `limit` for request data, and the [usual total](Self::total_for).
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(BudgetState { limit, held: AtomicUsize::new(0), writes: Default::default() }))
+        Self::with_total(limit, Self::total_for(limit))
     }
 
+    /// A budget of `total` bytes, of which request data may take `limit`.
+    pub fn with_total(limit: usize, total: usize) -> Self {
+        Self::of(limit, total, None)
+    }
+
+    /// The total that goes with a `limit` for request data.
+    pub fn total_for(limit: usize) -> usize {
+        (limit / 8).saturating_mul(15)
+    }
+
+    /// A separate counter that always allows half of the request data that this budget allows. It adds no memory: its users charge both.
+    pub fn half(&self) -> Self {
+        Self::of(self.limit() / 2, self.total() / 2, Some(self.clone()))
+    }
+
+    fn of(limit: usize, total: usize, whole: Option<Self>) -> Self {
+        let (held, overhead, writes) = Default::default();
+        Self(Arc::new(BudgetState { total, limit, held, overhead, whole, writes }))
+    }
+
+    /// The most that request data and overhead may take together.
+    pub fn total(&self) -> usize {
+        self.0.total
+    }
+
+    /// The most that request data may take: `--request-memory-bytes`.
     pub fn limit(&self) -> usize {
         self.0.limit
     }
 
-    /// What is counted now. It can exceed the limit.
+    /// The request data that is counted now. It can exceed the limit.
     pub fn held(&self) -> usize {
         self.0.held.load(Ordering::Relaxed)
     }
 
-    /// Whether more than half is held. Queues that only serve speed stay short then.
+    /// Whether more than half of the available memory is held. Queues that only serve speed stay short then.
     pub fn is_tight(&self) -> bool {
-        self.held() > self.limit() / 2
+        self.held() > self.available() / 2
     }
 
     /// Whether a request may go on to hold `bytes` that are counted already.
@@ -141,7 +180,7 @@ impl MemoryBudget {
 
     /// Whether a request of this size fits when nothing else is held.
     pub fn fits_alone(&self, bytes: usize) -> bool {
-        bytes <= self.ceiling(bytes)
+        bytes <= part_for(bytes, self.limit())
     }
 
     /// Counts `bytes`, also if there is no room.
@@ -159,17 +198,19 @@ impl MemoryBudget {
     /// Makes `charge`, which is new or of this budget, one of `bytes`. Returns false, and changes nothing, if there is no room.
     #[must_use]
     pub fn resize(&self, charge: &mut MemoryCharge, bytes: usize) -> bool {
-        self.resize_below(self.ceiling(bytes), charge, bytes)
+        // Most requests are too small to be counted, and need not read the counters that all threads write.
+        let ceiling = if bytes < UNCOUNTED_BYTES { 0 } else { self.ceiling(bytes) };
+        self.resize_below(ceiling, charge, bytes)
     }
 
-    /// The same, also if there is no room.
+    /// Makes `charge` one of `bytes`, also if there is no room.
     pub fn resize_anyway(&self, charge: &mut MemoryCharge, bytes: usize) {
         self.resize_below(usize::MAX, charge, bytes);
     }
 
     /// Whether it is worth waiting for a request that has found no room for its first `bytes`.
     pub fn may_fit(&self, bytes: usize) -> bool {
-        bytes <= self.ceiling(bytes) / 16 * 15
+        bytes <= part_for(bytes, self.limit()) / 16 * 15
     }
 
     /// Counts a refusal, and returns the error for the client. etcd's clients repeat a request only after UNAVAILABLE.
@@ -194,7 +235,7 @@ impl MemoryBudget {
 
     /// How much all may hold if a request of this size is to get its part.
     fn ceiling(&self, bytes: usize) -> usize {
-        if bytes <= SMALL_BYTES { self.limit() } else { self.limit() / 8 * 7 }
+        part_for(bytes, self.available())
     }
 
     fn resize_below(&self, ceiling: usize, charge: &mut MemoryCharge, bytes: usize) -> bool {
@@ -235,7 +276,7 @@ impl MemoryCharge {
         }
     }
 
-    /// The same for all keys in `result`.
+    /// Attaches the charge to all keys in `result`.
     pub fn attach_to_result(&mut self, result: &mut region_response::Result) {
         if self.bytes > 0 {
             visit_keys(result, &mut |kvs| self.attach_to_keys(kvs));
@@ -282,7 +323,7 @@ impl<'a> RunningCharge<'a> {
         self.lacked().is_none()
     }
 
-    /// The same for `bytes` more.
+    /// The evaluation holds `bytes` more. Returns false if there is no room for them, or was none earlier.
     #[must_use]
     pub fn add(&self, bytes: usize) -> bool {
         self.set(self.owed() + bytes)
@@ -334,6 +375,11 @@ pub fn result_bytes(result: &mut region_response::Result) -> usize {
     let mut bytes = 0;
     visit_keys(result, &mut |kvs| bytes += kvs.iter().map(kv_bytes).sum::<usize>());
     bytes
+}
+
+/// How much of `memory` may be in use once a request of `bytes` has its part. Large requests leave an eighth to small ones.
+fn part_for(bytes: usize, memory: usize) -> usize {
+    if bytes <= SMALL_BYTES { memory } else { memory / 8 * 7 }
 }
 
 struct ChargedBytes {

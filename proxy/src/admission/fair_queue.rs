@@ -1,35 +1,37 @@
 //! The order in which waiting requests begin. Pure.
 //!
-//! The next slot goes to the client that holds the fewest; then likewise among the connections of that client, and among the ranges that
-//! the connection scans; then to the earliest deadline. Equals take turns. So all get the same share of the lane's time, whatever their
-//! requests cost. Only slots that were taken through the queue count, but while a lane is full, nearly all are.
+//! The next slot goes to the client that holds the fewest slots. Within a client, the same rule chooses a connection, and within a connection
+//! a scanned range. The requests of one such *flow* begin in the order of their deadlines. Flows that hold equally many slots take turns. So
+//! all clients get the same share of a lane's time, whatever their requests cost.
+//!
+//! Only slots that were taken through the queue are counted. While a lane is full, that is nearly all slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use tokio::time::Instant;
 
-/// Where a request comes from. All parts are hashes.
+/// Identifies a flow: the requests of one user on one connection, and for scans, of one range. All parts are hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowKey {
-    /// Its host and user.
+    /// The client's host and user.
     client: u64,
     connection: u64,
     range: u64,
 }
 
 impl FlowKey {
-    /// The requests without a user of one connection from `host`.
+    /// The flow of the requests without a user on one connection from `host`.
     pub fn new(host: &str, connection: u64) -> Self {
         Self { client: hash(host), connection: hash(connection), range: 0 }
     }
 
-    /// The requests of `user` on the same connection.
+    /// The flow of the requests of `user` on this flow's connection.
     pub fn of_user(self, user: &str) -> Self {
         Self { client: hash((self.client, user)), ..self }
     }
 
-    /// Its scans that end at `range_end`. The pages of one list share that, and cost about the same.
+    /// The flow of this flow's scans that end at `range_end`. The pages of one list share that key, and cost about the same.
     pub fn of_range(self, range_end: &[u8]) -> Self {
         Self { range: hash(range_end), ..self }
     }
@@ -45,8 +47,9 @@ pub struct QueuePosition {
 /// A deadline and a serial number.
 type QueueOrder = (Instant, u64);
 
+/// Waiting requests, in the order that shares slots equally among their flows.
 pub struct FairQueue<T> {
-    /// By client, connection and range.
+    /// The requests by client, connection and range.
     clients: Group<Group<Group<Requests<T>>>>,
     len: usize,
     serial: u64,
@@ -57,7 +60,7 @@ type Requests<T> = BTreeMap<QueueOrder, T>;
 /// Members that share slots equally. A member exists while it holds a slot or has a request queued.
 struct Group<T> {
     members: BTreeMap<u64, Member<T>>,
-    /// The slots, turn and key of those that have requests queued. The first is next.
+    /// The slots, turn and key of each member that has requests queued. The first entry is next.
     waiting: BTreeSet<(usize, u64, u64)>,
     last_turn: u64,
 }

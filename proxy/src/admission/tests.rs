@@ -28,7 +28,7 @@ fn lane(class: CallClass, is_saturated: impl Fn() -> bool + Send + Sync + 'stati
     AdmissionControl::new(move |_| Saturation { cpu: is_saturated(), ..Saturation::default() }).lane(StoreId(1), class)
 }
 
-/// A saturated lane that has just rejected a call, so it has no floor.
+/// A saturated lane that has just rejected a call, so its minimum limit is the lowest.
 fn overloaded_lane() -> Arc<AdmissionLane> {
     let lane = lane(CallClass::Write, || true);
     lane.state.lock().limit.on_overload(Instant::now());
@@ -135,7 +135,7 @@ async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn floors_of_several_proxies_do_not_move_a_flood_to_the_store() {
+async fn minimum_limits_of_several_proxies_do_not_move_a_flood_to_the_store() {
     for (rate, times) in [(200, 2), (100, 4), (100, 10)] {
         let server = Server::new(rate, Duration::from_millis(5));
         let proxy = |()| {
@@ -180,7 +180,7 @@ async fn light_wait_beside_flood(rate: u32, times: u32, delays: [u64; 3], second
 }
 
 #[tokio::test(start_paused = true)]
-async fn flood_gets_no_floor_at_a_proxy_whose_calls_were_never_quick() {
+async fn flood_gets_no_higher_minimum_at_a_proxy_whose_calls_were_never_quick() {
     for delay in [40, 60, 80, 100, 120] {
         for (rate, times) in [(200, 2), (100, 4)] {
             let waited = light_wait_beside_flood(rate, times, [0, 0, delay], 8).await;
@@ -480,7 +480,7 @@ async fn call_that_waits_for_a_lock_releases_its_slot_once() {
 #[tokio::test(start_paused = true)]
 async fn light_load_on_a_distant_store_is_served_while_others_saturate_the_cpu() {
     let server = Server::busy(CallClass::Write, SECOND / 5);
-    // It starts without the floor.
+    // It starts with the lowest minimum limit.
     server.admission.state.lock().limit.on_overload(Instant::now());
     let ends = offer(400, 20, |_| Arc::clone(&server).call(1, 5 * SECOND)).await;
     assert_eq!(served(&ends).len(), ends.len());
@@ -521,7 +521,7 @@ async fn new_connections_bypass_a_full_lane_and_take_no_slots_until_calls_time_o
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_client_whose_deadline_is_too_short_does_not_end_the_floor() {
+async fn one_client_whose_deadline_is_too_short_does_not_lower_the_minimum_limit() {
     let server = Server::busy(CallClass::Write, Duration::from_millis(640));
     let impatient = offer(1, 20, |_| Arc::clone(&server).call(2, SECOND / 10));
     let (ends, _) = tokio::join!(offer(100, 20, |_| Arc::clone(&server).call(1, 5 * SECOND)), impatient);
@@ -543,7 +543,7 @@ async fn closed_loop_waits_at_the_proxy_where_a_light_client_passes_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn floor_ends_with_a_timeout_and_returns_after_the_overload() {
+async fn minimum_limit_falls_with_a_timeout_and_returns_after_the_overload() {
     let lane = lane(CallClass::Write, || true);
     let missed = lane.try_enter(usize::MAX, Instant::now() + SECOND);
     sleep(SECOND).await;

@@ -5,7 +5,8 @@
 //! in etcd, but changes nothing. An alarm raised by a client stays until it is disarmed, and blocks the same requests as in etcd: NOSPACE
 //! blocks puts and granting leases, CORRUPT blocks every change.
 //!
-//! An alarm names the member whose process runs the store. If no member has a store, it is the one that answers.
+//! An alarm names the member whose process runs the store. A separate store has no member, so the alarm names the one that answers, but
+//! only while some region rejects puts.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ use crate::heartbeat::ClusterStatus;
 
 /// The active alarms, according to placement's last response. `myself` is the member that answers.
 pub fn raised(status: &ClusterStatus, myself: u64) -> Vec<AlarmMember> {
-    let mut all = raised_by(&status.full, &status.members, myself);
+    let mut all = raised_by(&status.full, &status.members, (!status.has_space_for_all).then_some(myself));
     for alarm in status.alarms.iter().map(|alarm| AlarmMember { member_id: alarm.member_id, alarm: alarm.kind }) {
         if !all.contains(&alarm) {
             all.push(alarm);
@@ -46,13 +47,14 @@ fn forbidden(alarms: &[RaisedAlarm], puts: impl FnOnce() -> bool) -> Result<(), 
     }
 }
 
-fn raised_by(full: &[FullStore], members: &[ProxyMember], myself: u64) -> Vec<AlarmMember> {
+/// `stand_in` is named for stores that have no member.
+fn raised_by(full: &[FullStore], members: &[ProxyMember], stand_in: Option<u64>) -> Vec<AlarmMember> {
     let server = |store: &FullStore| {
         let is_there = |url: &String| url.split_once("://").is_some_and(|(_, address)| address == store.peer_addr);
         let found = members.iter().find(|member| member.peer_urls.iter().any(is_there));
-        found.map_or(myself, |member| member.member_id)
+        found.map(|member| member.member_id).or(stand_in)
     };
-    let named: BTreeSet<u64> = full.iter().map(server).collect();
+    let named: BTreeSet<u64> = full.iter().filter_map(server).collect();
     named.into_iter().map(|member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() }).collect()
 }
 
@@ -82,13 +84,14 @@ mod tests {
         let store = |peer_addr: &str| FullStore { peer_addr: peer_addr.to_owned(), ..Default::default() };
         let members = [member(1, &["http://a:1"]), member(2, &["http://b:1", "http://b:2"]), member(3, &[])];
         let named = |full: &[FullStore]| {
-            let alarms = raised_by(full, &members, 3);
+            let alarms = raised_by(full, &members, Some(3));
             assert!(alarms.iter().all(|alarm| alarm.alarm() == AlarmType::Nospace));
             alarms.iter().map(|alarm| alarm.member_id).collect::<Vec<_>>()
         };
         assert_eq!(named(&[]), [0; 0]);
         assert_eq!(named(&[store("b:2"), store("a:1"), store("b:1")]), [1, 2]);
         assert_eq!(named(&[store("c:1"), store("d:1")]), [3], "stores of their own");
+        assert_eq!(raised_by(&[store("c:1")], &members, None), [], "all regions accept puts");
     }
 
     #[test]

@@ -40,6 +40,9 @@ use crate::port::dispatch::ClientService;
 const BEARER: &str = "Bearer";
 /// How long to wait for the client's close message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The size of the library's read buffer, and of the fragments of a response. The library's buffers grow to the largest frame, and never
+/// shrink.
+const BUFFER_BYTES: usize = 4 << 10;
 
 /// Whether the client requests a websocket.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
@@ -98,16 +101,26 @@ async fn run_call(
 ) {
     let Ok(stream) = upgrade.await else { return };
     let config = WebSocketConfig::default().max_message_size(Some(text_max)).max_frame_size(Some(text_max));
+    let config = config.read_buffer_size(BUFFER_BYTES).write_buffer_size(0);
     let stream: TokioIo<Upgraded> = TokioIo::new(stream);
     let (mut to, mut from) = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await.split();
+    let client = client_service.client();
     let hear = async move {
+        let (mut buffer_bytes, mut buffer_charges) = (BUFFER_BYTES, Vec::new());
         while let Some(Ok(message)) = from.next().await {
-            let part = match message {
+            let part: Bytes = match message {
                 Message::Text(text) => text.into(),
                 Message::Binary(bytes) => bytes,
                 Message::Close(_) => return,
                 Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => continue,
             };
+            if part.len() > buffer_bytes {
+                // The library's buffer has grown to hold the message. Without memory for that, the connection ends.
+                let grown = part.len().next_multiple_of(BUFFER_BYTES);
+                let Some(charge) = client.keep_buffer(grown - buffer_bytes) else { return };
+                buffer_charges.push(charge);
+                buffer_bytes = grown;
+            }
             // Fails if the call needs no more input.
             _ = say.send(part).await;
         }
@@ -117,12 +130,21 @@ async fn run_call(
     let answer = async {
         while let Some(answer) = std::future::poll_fn(|context| responses.poll_next(context)).await {
             let (mut text, mut kind) = (JsonChunks::new(route, answer, budget.clone()), Data::Text);
-            while let Some(part) = text.next() {
-                let fragment = Fragment::message(part, OpCode::Data(kind), text.is_over());
-                if to.send(Message::Frame(fragment)).await.is_err() {
-                    return;
+            while let Some(mut part) = text.next() {
+                loop {
+                    let piece = part.split_to(part.len().min(BUFFER_BYTES));
+                    let fragment = Fragment::message(piece, OpCode::Data(kind), part.is_empty() && text.is_over());
+                    if to.feed(Message::Frame(fragment)).await.is_err() {
+                        return;
+                    }
+                    kind = Data::Continue;
+                    if part.is_empty() {
+                        break;
+                    }
                 }
-                kind = Data::Continue;
+            }
+            if to.flush().await.is_err() {
+                return;
             }
         }
         _ = to.close().await;

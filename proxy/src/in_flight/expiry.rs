@@ -26,7 +26,7 @@ use super::unsent::UnsentResponse;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An overdue response is dropped after this many checks without a read. The first one also finds responses that are being read.
 const CHECKS_UNTIL_DROP: u32 = 2;
-/// After this many, its chunks count against its connection.
+/// After this many checks without a read, the chunks of an overdue response count against its connection.
 const CHECKS_UNTIL_CLOSE: u32 = 5;
 /// Unless memory is short, a connection may keep the budget divided by this in such chunks.
 const STUCK_SHARE: usize = 16;
@@ -40,16 +40,16 @@ pub struct ResponseExpiry {
     connection: Mutex<Option<AbortHandle>>,
 }
 
-/// Exists until its body and all its chunks are dropped.
+/// A response with a deadline, which exists until its body and all its chunks are dropped.
 struct ExpiringResponse {
     deadline: Instant,
-    /// The size of its chunks that hyper holds.
+    /// The size of the response's chunks that hyper holds.
     chunk_bytes: AtomicUsize,
     state: Mutex<ExpiryState>,
 }
 
 struct ExpiryState {
-    /// `None` once it is dropped.
+    /// The response's body. `None` once that is dropped.
     body: Option<Body>,
     unsent: Option<UnsentResponse>,
     /// Checks after the deadline since hyper last took a chunk. `None` while hyper waits for the body.

@@ -1,8 +1,7 @@
 //! Whether a connection floods: for some time, more than a third of its calls have been rejected. Pure.
 //!
-//! A burst may wait as long as its deadline allows, because it ends. A flood does not, so a long queue serves no more of it than a short
-//! one.
-//! Its calls would only be nearly too late when they begin, and any hitch would waste what they have cost.
+//! The calls of a burst may wait as long as their deadlines allow, because a burst ends. A flood does not end, so a long queue serves no more
+//! of its calls than a short queue. They would only be nearly too late when they begin, and any delay would waste the work spent on them.
 //!
 //! But a closed loop that repeats what is rejected looks like a flood, although a longer queue would hold all of it. So the queue grows
 //! again until a call is really too late.
@@ -15,36 +14,37 @@ use crate::admission::OVERLOAD_MEMORY;
 
 /// A refusal adds this to the score, and any other call takes 1 off.
 const REFUSAL: u32 = 2;
-/// From this score on it is a flood.
+/// A connection floods from this score on.
 const FLOOD: u32 = 256;
-/// Thousands of calls can get their turn at once, which must not end a flood.
+/// The highest score. Thousands of calls can get their turn at once, which must not end a flood.
 const SCORE_MAX: u32 = 16 * FLOOD;
 /// A flood has ended after this time without a refusal.
 const CALM: Duration = Duration::from_millis(500);
 
+/// Weighs a connection's rejected calls against its admitted calls.
 #[derive(Debug, Default)]
 pub struct FloodScore {
     score: u32,
-    /// The last refusal.
+    /// When a call was last rejected.
     rejected: Option<Instant>,
-    /// The last one that was not only for the sake of a short queue.
+    /// When a call was last rejected for lack of time, rather than to keep the queue short.
     late: Option<Instant>,
 }
 
 impl FloodScore {
-    /// A call could not have been served in time.
+    /// Records a call that could not have been served in time.
     pub fn note_rejected(&mut self, now: Instant) {
         self.late = Some(now);
         self.note_shed(now);
     }
 
-    /// A call was refused to keep the queue short.
+    /// Records a call that was rejected to keep the queue short.
     pub fn note_shed(&mut self, now: Instant) {
         self.score = (self.at(now) + REFUSAL).min(SCORE_MAX);
         self.rejected = Some(now);
     }
 
-    /// A call has got its turn.
+    /// Records a call that was admitted.
     pub fn note_begun(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
@@ -53,7 +53,7 @@ impl FloodScore {
         self.at(now) >= FLOOD
     }
 
-    /// How many times as long as the shortest one its queue may be. That doubles at intervals while no call is too late.
+    /// The length of the connection's queue, as a multiple of the shortest length. The factor doubles at intervals while no call is too late.
     pub fn stretch(&self, now: Instant) -> usize {
         let doublings = self.late.map_or(0.0, |late| (now - late).div_duration_f64(OVERLOAD_MEMORY));
         1 << (doublings as u32).min(u16::BITS)

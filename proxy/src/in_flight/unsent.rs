@@ -31,7 +31,7 @@ struct UnsentBytes {
     large_reads: usize,
     /// Bytes of all other responses.
     others: usize,
-    /// For those, because the budget does not count small responses one by one.
+    /// The charge for `others`, because the budget does not count small responses one by one.
     charge: MemoryCharge,
 }
 
@@ -71,9 +71,9 @@ impl UnsentTracker {
         Bytes::from_owner(CountedUnsent(chunk, response))
     }
 
-    /// Half of the free memory, so some is left however many connections stop reading.
+    /// What the connection may hold: half of the free memory, so some is left however many connections stop reading.
     fn share(&self) -> usize {
-        self.budget.limit().saturating_sub(self.budget.held()) / 2
+        self.budget.available().saturating_sub(self.budget.held()) / 2
     }
 
     fn update(&self, change: impl FnOnce(&mut UnsentBytes)) {
@@ -86,7 +86,7 @@ impl UnsentTracker {
 }
 
 impl UnsentResponse {
-    /// Whether it and its connection hold enough memory to be worth an [expiry](super::expiry).
+    /// Whether the response and its connection hold enough memory to be worth an [expiry](super::expiry).
     pub fn should_expire(&self) -> bool {
         if self.large_reads == 0 && self.others < UNCOUNTED_BYTES + STREAM_BYTES {
             return false;

@@ -17,7 +17,7 @@ use tonic::body::Body;
 use tonic::{Response, Status};
 
 use super::unary_fast_path::success;
-use crate::context::admit::CallOrigin;
+use crate::admit::CallOrigin;
 
 /// A response that is encoded piece by piece.
 #[derive(Clone)]

@@ -29,9 +29,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
 use super::serializable;
+use crate::admit::memory_wait::refuse_if_too_large;
 use crate::context::ProxyContext;
-use crate::context::memory_wait::refuse_if_too_large;
-use crate::context::page_counts::CountedRanges;
+use crate::read_state::page_counts::CountedRanges;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;
 use braid_store_client::deadline::Timeouts;

@@ -66,7 +66,7 @@ pub async fn range_stream(
     }
     if !by_key || request.serializable {
         let mut wait = MemoryWait::default();
-        let mut response = loop {
+        let response = loop {
             match range(&context, request.clone(), timeouts.reporting_shortage()).await {
                 Ok(response) => break response,
                 Err(status) => wait.after(status, timeouts.deadline).await?,

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
+use crate::admit::{CallOrigin, deduct};
 use crate::context::ProxyContext;
-use crate::context::admit::{CallOrigin, deduct};
 use crate::in_flight::unsent::UnsentTracker;
 
 /// The limits of the time between two attempts, which doubles.
@@ -100,7 +100,7 @@ impl ReadRetry {
 
     /// Waits for the turn, and then until others hold little or `retry_at` has passed. Returns false at `deadline`.
     async fn take_turn(&mut self, context: &ProxyContext, retry_at: Instant, deadline: Instant) -> bool {
-        let others_hold_little = || context.budget().held() <= context.budget().limit() / 4;
+        let others_hold_little = || context.budget().held() <= context.budget().available() / 4;
         // The read with the turn may be stuck, for example at an unresponsive store. Then this one tries without it.
         let until = deadline.min(Instant::now() + context.config.request_timeout);
         self.first_of_proxy =
@@ -121,7 +121,7 @@ pub async fn retry_until_fits<T>(
     read: impl Future<Output = T>,
 ) -> Result<T, Status> {
     let (budget, mut _first) = (context.budget(), None);
-    if let Some(unsent) = unsent.filter(|_| budget.held() > budget.limit() / 8) {
+    if let Some(unsent) = unsent.filter(|_| budget.held() > budget.available() / 8) {
         let deadline = if context.may_park() || unsent.allows_large_read() { deadline } else { Instant::now() };
         _first = Some(
             wait_in(&unsent.reads, deadline, || unsent.allows_large_read()).await.ok_or_else(|| budget.rejection())?,

@@ -1,7 +1,7 @@
 //! Serializable ranges: any replica answers without a quorum (rule Q4), but never with data older than what clients of this proxy may have
 //! seen.
 //!
-//! 1. Take the newest revision that they may have seen ([`crate::context::seen_revision`]), the floor. Replicas catch up to it by
+//! 1. Take the newest revision that they may have seen ([`crate::read_state::seen_revision`]), the floor. Replicas catch up to it by
 //!    themselves, and usually have it already.
 //! 2. Within one region, a replica answers at its own frontier.
 //! 3. Over several regions, all replicas read at the floor, which gives one snapshot. If a replica cannot catch up to it because its region

@@ -22,8 +22,8 @@ use tonic::Status;
 
 use super::batch_get;
 use super::range::{back_off, overtaken, snapshot, snapshots_in_turn};
+use crate::admit::memory_wait::refuse_if_too_large;
 use crate::context::ProxyContext;
-use crate::context::memory_wait::refuse_if_too_large;
 use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::deadline::Timeouts;

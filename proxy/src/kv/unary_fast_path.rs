@@ -26,17 +26,23 @@ use tonic::{Request, Response, Status};
 use tower::BoxError;
 
 use super::KvService;
-use super::txn::nested_too_deeply;
+use super::txn_decoding::{self, TxnMethod};
 use crate::port::memory_charge;
 
 /// The prefix of a gRPC message: a flag for compression, and its length.
 const PREFIX_BYTES: usize = 5;
+const TXN_PATH: &str = "/etcdserverpb.KV/Txn";
 /// The header that says that the message may be compressed.
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// A request message of the service.
 pub trait UnaryRequest: Message + Default + 'static {
     type Answer: Message + 'static;
+
+    /// Whether the fast path may decode the `encoded` message, because that takes little memory.
+    fn is_cheap_to_decode(_encoded: &[u8]) -> bool {
+        true
+    }
 
     /// Has `kv` handle the request.
     fn dispatch(
@@ -81,6 +87,10 @@ impl UnaryRequest for DeleteRangeRequest {
 impl UnaryRequest for TxnRequest {
     type Answer = TxnResponse;
 
+    fn is_cheap_to_decode(encoded: &[u8]) -> bool {
+        txn_decoding::has_few_operations(encoded)
+    }
+
     fn dispatch(
         asked: Request<Self>,
         kv: &KvService,
@@ -108,11 +118,8 @@ where
     };
     let message = match read {
         Ok(message) => message,
-        Err(frames) => match too_deep::<Q>(&frames, bytes_max) {
-            Some(refusal) => return Ok(refusal.into_http()),
-            // Boxed, because hardly any call needs it.
-            None => return Box::pin(fall_back_to_tonic(kv, request, frames, bytes_max)).await,
-        },
+        // Boxed, because hardly any call needs it.
+        Err(frames) => return Box::pin(fall_back_to_tonic(kv, request, frames, bytes_max)).await,
     };
     let (head, _) = request.into_parts();
     let asked = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
@@ -156,8 +163,9 @@ where
 
 /// Decodes `data`, if it is a whole, uncompressed message that is not too large.
 fn message<Q: UnaryRequest>(data: &[u8], bytes_max: usize) -> Option<Q> {
+    let encoded = whole(data, bytes_max).filter(|encoded| Q::is_cheap_to_decode(encoded))?;
     // A copy, because its keys and values may be kept for long, and would otherwise keep everything received with them.
-    Q::decode(Bytes::copy_from_slice(whole(data, bytes_max)?)).ok()
+    Q::decode(Bytes::copy_from_slice(encoded)).ok()
 }
 
 /// The encoded message in `data`, if it is whole, uncompressed, and not too large.
@@ -165,13 +173,6 @@ fn whole(data: &[u8], bytes_max: usize) -> Option<&[u8]> {
     let (mut prefix, message) = data.split_at_checked(PREFIX_BYTES)?;
     let (compressed, length) = (prefix.get_u8(), prefix.get_u32() as usize);
     (compressed == 0 && length == message.len() && length <= bytes_max).then_some(message)
-}
-
-/// The error for a message with more levels than the decoder accepts. The decoder's own error names each of them.
-fn too_deep<Q: UnaryRequest>(read: &[ReadFrame; 2], bytes_max: usize) -> Option<Status> {
-    let [Some(Ok(frame)), None] = read else { return None };
-    let error = Q::decode(whole(frame.data_ref()?, bytes_max)?).err()?;
-    error.to_string().ends_with("recursion limit reached").then(nested_too_deeply)
 }
 
 /// Passes a call on to tonic's server, with what was already `read`.
@@ -186,7 +187,11 @@ where
     B::Error: Into<BoxError> + Send + 'static,
 {
     let (context, request) = (Arc::clone(&kv.context), request.map(|rest| ReplayedBody { read, rest }));
-    memory_charge::call(super::server(kv, bytes_max), request, &context).await
+    match request.uri().path() {
+        TXN_PATH => memory_charge::call(TxnMethod(kv), request, &context),
+        _ => memory_charge::call(super::server(kv, bytes_max), request, &context),
+    }
+    .await
 }
 
 /// A body that starts with what was already read.
@@ -274,7 +279,6 @@ pub(super) fn success() -> HeaderMap {
 mod tests {
     use std::collections::VecDeque;
 
-    use braid_proto::etcd::etcdserverpb::{RequestOp, request_op};
     use braid_scripts::rng::TestRng;
     use futures::FutureExt as _;
 
@@ -325,21 +329,15 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_with_too_many_levels_is_refused_in_one_sentence() {
-        let refused = |levels: usize| {
-            let txn = (0..levels).fold(TxnRequest::default(), |inner, _| {
-                let inner = RequestOp { request: Some(request_op::Request::RequestTxn(inner)) };
-                TxnRequest { success: vec![inner], ..TxnRequest::default() }
-            });
+    fn a_transaction_with_very_many_operations_is_passed_on_undecoded() {
+        let is_read = |operations: usize| {
             let mut bytes = vec![0];
-            bytes.put_u32(txn.encoded_len() as u32);
-            txn.encode(&mut bytes).expect("a buffer that grows");
+            bytes.put_u32(2 * operations as u32);
+            bytes.extend([0x12, 0].repeat(operations));
             let mut body = Pieces { pieces: VecDeque::from([Bytes::from(bytes)]), knows_end: true };
-            let read = read::<TxnRequest, _>(&mut body, 10_000).now_or_never().expect("all is there");
-            read.err().map(|read| too_deep::<TxnRequest>(&read, 10_000).expect("a refusal").message().to_owned())
+            read::<TxnRequest, _>(&mut body, usize::MAX).now_or_never().expect("all is there").is_ok()
         };
-        assert_eq!(refused(45), None);
-        assert!(refused(55).is_some_and(|why| why.contains("nested too deeply")));
+        assert_eq!([128, 1_000_000].map(is_read), [true, false]);
     }
 
     /// Every body is either decoded correctly or passed on without losing a byte.

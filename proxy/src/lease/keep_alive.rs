@@ -9,7 +9,7 @@
 //! 4. If that harms no other lease, the stream ends with the error, so that the client tries another proxy. This is the case if no lease
 //!    that it has renewed can still be alive and no other is waiting, or if this proxy is cut off.
 //!
-//! This needs no task: the connection polls the stream whenever it can send.
+//! The stream needs no task of its own, because the connection polls it whenever the connection can send.
 
 pub mod queues;
 
@@ -38,7 +38,6 @@ use super::{call_lease_region, inline_lease_key};
 use crate::auth::RightsAge;
 use crate::context::ProxyContext;
 use crate::context::permissions::is_denial;
-use crate::in_flight::InFlightPermit;
 use crate::store_response::unexpected;
 use queues::{RenewalQuery, RenewalQueues};
 
@@ -47,15 +46,13 @@ const STOP_GRACE: Duration = Duration::from_millis(100);
 
 pub type KeepAlives = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
 
-/// Answers `requests`. The stream counts as one request in progress while it exists, because it has only one query per region, however many
-/// leases are waiting.
+/// Answers `requests`. The stream has only one query per region, however many leases are waiting.
 pub fn open(
     context: &Arc<ProxyContext>,
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send + Unpin + 'static,
     caller: Arc<KeepAliveCaller>,
     require_leader: bool,
     stopped: watch::Receiver<bool>,
-    ticket: InFlightPermit,
 ) -> KeepAlives {
     let asking = Arc::clone(context);
     Box::pin(KeepAliveStream {
@@ -70,14 +67,13 @@ pub fn open(
         over: wait_for_end(Arc::clone(context), require_leader, stopped).boxed(),
         ended: false,
         context: Arc::clone(context),
-        _ticket: ticket,
     })
 }
 
 enum RenewalResult {
-    /// For these leases of a region.
+    /// The result of a query for these leases of one region.
     Batch(RegionId, Vec<i64>, Result<KeepLeaseResponse, CallError>),
-    /// For a single lease.
+    /// The result of a query for a single lease.
     Single(i64, Result<KeepLeaseResponse, Status>),
 }
 
@@ -111,7 +107,7 @@ async fn renew(
     caller.confirmed(Box::pin(call_lease_region(context, id, &op, timeouts)), timeouts).await?.and_then(kept)
 }
 
-/// Asks one region to renew `ids`, of which there is at least one. `None`: they are no longer in one region.
+/// Asks one region to renew the leases `ids`, of which there is at least one. `None`: their records are no longer in one region.
 async fn renew_batch(
     context: &ProxyContext,
     caller: &KeepAliveCaller,
@@ -161,7 +157,7 @@ async fn wait_for_end(context: Arc<ProxyContext>, require_leader: bool, mut stop
 
 /// A stream in progress.
 struct KeepAliveStream<R, A, F> {
-    /// `None` after the client's last request.
+    /// The client's requests; `None` after the last one.
     requests: Option<R>,
     queues: RenewalQueues,
     queries: FuturesUnordered<F>,
@@ -169,7 +165,7 @@ struct KeepAliveStream<R, A, F> {
     ask: A,
     /// The next responses, each with the number of times to send it.
     responses: VecDeque<(LeaseKeepAliveResponse, u32)>,
-    /// Until then, a lease that was renewed here may still be alive.
+    /// Until this time, a lease that this stream has renewed may still be alive.
     lives_until: Instant,
     /// When a region last responded.
     heard: Instant,
@@ -178,7 +174,6 @@ struct KeepAliveStream<R, A, F> {
     over: BoxFuture<'static, Status>,
     ended: bool,
     context: Arc<ProxyContext>,
-    _ticket: InFlightPermit,
 }
 
 impl<R, A, F> KeepAliveStream<R, A, F>
@@ -247,7 +242,7 @@ where
         }
     }
 
-    /// No region has answered for these leases.
+    /// Drops the keep-alives of the leases `ids`, for which no region has responded. Fails if the stream should end with `why`.
     fn give_up(&mut self, ids: &[i64], why: Status) -> Result<(), Status> {
         let requests = ids.iter().map(|id| u64::from(self.queues.settle(*id, || region_of(&self.context, *id)))).sum();
         given_up(requests);
@@ -321,7 +316,7 @@ fn region_of(context: &ProxyContext, id: i64) -> RegionId {
     context.regions.router.find_cached(&inline_lease_key(id)).map_or(RegionId::INVALID, |route| route.region)
 }
 
-/// Counts requests that are not answered.
+/// Counts `requests` keep-alives that get no response.
 pub fn given_up(requests: u64) {
     metrics::counter!("braid_proxy_keep_alives_given_up_total").increment(requests);
 }

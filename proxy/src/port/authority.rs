@@ -174,6 +174,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriteStream<S> {
             if !this.rewriter.ready.is_empty() {
                 let now = this.rewriter.ready.len().min(buf.remaining());
                 buf.put_slice(&this.rewriter.ready.split_to(now));
+                if this.rewriter.stage == RewriteStage::PassThrough && this.rewriter.ready.is_empty() {
+                    // Frees the buffers, which the connection no longer needs.
+                    (this.rewriter.pending, this.rewriter.ready) = Default::default();
+                }
                 return Poll::Ready(Ok(()));
             }
             if this.rewriter.stage == RewriteStage::PassThrough {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use axum::Router;
 use braid_common::audit::{AuditRecord, RemoteCaller, has_file};
-use braid_common::budget;
+use braid_common::budget::{self, MemoryBudget};
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use braid_proto::pb::ClientBound;
@@ -36,14 +36,14 @@ use tonic::{Code, Status};
 use tower::BoxError;
 
 use crate::admission::{BACKLOG_SHARE, BURST, CallClass, PERIOD};
+use crate::admit::CallOrigin;
 use crate::audit;
 use crate::config::origin_policy::allow;
 use crate::console;
 use crate::context::ProxyContext;
-use crate::context::admit::CallOrigin;
 use crate::gateway;
-use crate::in_flight::connections::ConnectionPermit;
-use crate::in_flight::{ClientInFlight, InFlightPermit, too_many};
+use crate::in_flight::connections::ConnectionLimit;
+use crate::in_flight::{ClientInFlight, ClientPermit};
 use crate::kv::{self, KvService, large_response, unary_fast_path};
 use crate::lease::LeaseService;
 use crate::metrics::call_metrics::{self, CallMetrics};
@@ -51,6 +51,7 @@ use crate::metrics::message_counter::MessageCounter;
 use crate::paths::{self, BrowserAccess, PortKind};
 use crate::port::poll_budget::PollBudget;
 use crate::port::request_filter::{self, is_from_browser, is_grpc};
+use crate::port::serve::keepalive::Keepalive;
 use crate::port::{load_shed, memory_charge};
 use crate::request_recorder::{CallRecording, ClientLoadRecorder};
 
@@ -58,7 +59,7 @@ use crate::request_recorder::{CallRecording, ClientLoadRecorder};
 static WANTS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 /// Path prefix of the KV service, which is called directly.
 const KV: &str = "/etcdserverpb.KV/";
-/// The same for the Lease service.
+/// Path prefix of the Lease service, which is also called directly.
 const LEASE: &str = "/etcdserverpb.Lease/";
 
 /// The client port's service. Cheap to clone.
@@ -83,12 +84,14 @@ pub struct ClientService {
     next: UpgradeSlot,
 }
 
-/// Where calls go.
+/// What all connections share, including the services that calls go to.
 struct Services {
     kv: Arc<KvService>,
     lease: LeaseServer<LeaseService>,
     rest: Router,
     context: Arc<ProxyContext>,
+    connections: Arc<ConnectionLimit>,
+    keepalive: Arc<Keepalive>,
 }
 
 /// What to do with a connection after HTTP has ended on it: serve a websocket.
@@ -96,7 +99,7 @@ struct Services {
 pub struct UpgradeSlot(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
 
 impl UpgradeSlot {
-    /// Runs it, if there is anything.
+    /// Runs the work in the slot, if there is any.
     pub async fn run(self) {
         let work = self.0.lock().take();
         if let Some(work) = work {
@@ -113,8 +116,10 @@ impl ClientService {
         let client = ClientInFlight::new(&context.config, context.budget(), String::new());
         let call_metrics = Arc::new(CallMetrics::new().with_series(context.config.record_requests));
         let turns = Arc::new(Semaphore::new(Handle::current().metrics().num_workers()));
-        let (services, budget, next) =
-            (Arc::new(Services { kv, lease, rest, context }), Default::default(), UpgradeSlot::default());
+        let (connections, keepalive) =
+            (ConnectionLimit::new(context.budget().clone()), Keepalive::new(context.config.connections));
+        let services = Arc::new(Services { kv, lease, rest, context, connections, keepalive });
+        let (budget, next) = Default::default();
         Self {
             services,
             call_metrics,
@@ -144,9 +149,19 @@ impl ClientService {
         Arc::clone(&self.call_metrics)
     }
 
-    /// Counts a new connection from `from`. `None`: there are too many, and the caller must close it.
-    pub(super) fn begin_connection(&self, from: &str, has_tls: bool) -> Option<ConnectionPermit> {
-        self.services.context.connections.begin(from, has_tls)
+    /// The limit of the proxy's connections.
+    pub(super) fn connections(&self) -> &Arc<ConnectionLimit> {
+        &self.services.connections
+    }
+
+    /// The TCP keepalive of the proxy's connections.
+    pub(super) fn keepalive(&self) -> &Arc<Keepalive> {
+        &self.services.keepalive
+    }
+
+    /// The memory budget of the process.
+    pub(super) fn memory(&self) -> &MemoryBudget {
+        self.services.context.budget()
     }
 
     /// A copy for a new connection from `from`.
@@ -192,8 +207,12 @@ impl ClientService {
     {
         let (context, counted) =
             (&self.services.context, self.call_metrics.start(request.uri().path(), request.headers()));
-        let place = match self.acquire_permits(&counted) {
-            Ok(place) => place,
+        let permit = match counted.is_mostly_idle() {
+            true => self.client.begin_stream(),
+            false => self.client.begin_call(|| context.lacks_leader()),
+        };
+        let permit = match permit {
+            Ok(permit) => permit,
             Err(status) => {
                 self.note_rejected(&counted, status.message());
                 return ClientServiceFuture::rejecting(counted, request, status.into_http());
@@ -215,7 +234,7 @@ impl ClientService {
             .then(|| self.begin_audit(&counted, request.uri().path(), request.headers()));
         let answer = self.services.call(request, counted.received(), !counted.streams());
         let recording = CallRecording::begin(self.meter.as_ref(), &counted, is_console);
-        let call = Some(DispatchedCall { counted, permits: Some(place), slow: context.config.slow_call });
+        let call = Some(DispatchedCall { counted, permit: Some(permit), slow: context.config.slow_call });
         ClientServiceFuture { call, recording, record, origin, response: answer }
     }
 
@@ -236,27 +255,6 @@ impl ClientService {
         if let Some(meter) = &self.meter {
             meter.add_rejected(call, message);
         }
-    }
-
-    /// Checks the limits for a call. The limit per client is checked before the common one.
-    fn acquire_permits(&self, call: &call_metrics::MeasuredCall) -> Result<CallPermits, Status> {
-        let of_client = self.client.begin(call.is_mostly_idle())?;
-        let context = &self.services.context;
-        if call.is_mostly_idle() && !self.client.may_rest(&context.resting) {
-            return Err(error::TOO_MANY_REQUESTS.into());
-        }
-        let of_all = match (call.is_mostly_idle(), call.streams()) {
-            // Its service counts a stream among the idle ones when it starts. Until then, it takes any free place.
-            (true, true) => context.in_flight.begin().or_else(|| context.resting.begin_with_reserve()),
-            (true, false) => context.resting.begin_with_reserve(),
-            (false, _) => context.in_flight.begin(),
-        };
-        let of_all = of_all.ok_or_else(|| match call.is_mostly_idle() {
-            true => too_many(ClientBound::Resting),
-            false if context.lacks_leader() => error::NO_LEADER.into(),
-            false => too_many(ClientBound::Requests),
-        })?;
-        Ok(CallPermits { of_client, _of_all: of_all })
     }
 
     /// Handles requests over HTTP/1, and those that are not gRPC calls.
@@ -410,13 +408,6 @@ impl hyper::service::Service<Request<Incoming>> for ClientService {
     }
 }
 
-/// The counters that a call occupies until its response begins.
-struct CallPermits {
-    /// For a stream, kept until it ends.
-    of_client: InFlightPermit,
-    _of_all: InFlightPermit,
-}
-
 /// A response of the client port.
 pub struct ClientServiceFuture {
     /// `None` for plain HTTP.
@@ -430,7 +421,8 @@ pub struct ClientServiceFuture {
 
 struct DispatchedCall {
     counted: call_metrics::MeasuredCall,
-    permits: Option<CallPermits>,
+    /// Kept until the response begins or, for a stream, until that ends. `None` if the call was rejected.
+    permit: Option<ClientPermit>,
     /// Calls that take longer are logged. The time of streaming the responses does not count.
     slow: Option<Duration>,
 }
@@ -453,7 +445,7 @@ impl ClientServiceFuture {
             }
             Ok(response)
         };
-        Self::plain(Some(DispatchedCall { counted, permits: None, slow: None }), Box::pin(answer))
+        Self::plain(Some(DispatchedCall { counted, permit: None, slow: None }), Box::pin(answer))
     }
 }
 
@@ -485,7 +477,7 @@ impl Future for ClientServiceFuture {
                 None => response.attach(body),
             });
         }
-        let Some(DispatchedCall { counted, permits: place, slow }) = self.call.take() else {
+        let Some(DispatchedCall { counted, permit, slow }) = self.call.take() else {
             return Poll::Ready(Ok(answer));
         };
         make_retryable(&counted, answer.headers_mut());
@@ -501,7 +493,7 @@ impl Future for ClientServiceFuture {
         match code {
             Some(code) => counted.end(code),
             None if counted.streams() => {
-                let (ticket, sent) = (place.map(|place| place.of_client), counted.sent());
+                let sent = counted.sent();
                 let expiry = self.origin.as_ref().map(|origin| Arc::clone(&origin.client.expiry));
                 let deadline = counted.deadline();
                 answer = answer.map(|body| {
@@ -510,7 +502,7 @@ impl Future for ClientServiceFuture {
                         body,
                         counted: Some(counted),
                         origin: self.origin.take(),
-                        _ticket: ticket,
+                        _permit: permit,
                     })
                 });
                 if let Some((expiry, deadline)) = expiry.zip(deadline) {
@@ -540,7 +532,7 @@ struct CountedStreamBody {
     counted: Option<call_metrics::MeasuredCall>,
     /// `None` for watches and keep-alives, which limit their own backlog.
     origin: Option<CallOrigin>,
-    _ticket: Option<InFlightPermit>,
+    _permit: Option<ClientPermit>,
 }
 
 impl hyper::body::Body for CountedStreamBody {
@@ -556,6 +548,7 @@ impl hyper::body::Body for CountedStreamBody {
             && let Some(trailers) = frame.trailers_mut()
         {
             make_retryable(call, trailers);
+            end(trailers);
         }
         let code = match &frame {
             Some(Ok(frame)) => frame.trailers_ref().map(|trailers| code_of(trailers).unwrap_or(Code::Unknown)),

@@ -36,7 +36,7 @@ const ANSWERS_MAX: usize = 256 << 10;
 /// packet and a stand-in, so it should be shared by many calls.
 const REST: Duration = Duration::from_millis(40);
 
-/// A connection without the calls that its judge rejects.
+/// A connection without the calls that its policy rejects.
 pub struct SheddingStream<S, J> {
     stream: S,
     policy: J,

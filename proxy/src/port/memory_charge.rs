@@ -1,6 +1,6 @@
 //! Pays for the messages of calls that tonic serves: for a request while it arrives, and for a response until the socket has taken it.
 //!
-//! A request is paid for from the [inbox](ProxyContext::inbox) when its length is known. If there is no room, it is rejected. It cannot
+//! A request is [charged](ProxyContext::receive) when its length is known. If there is no room, it is rejected. It cannot
 //! wait here: what its client has sent would stay in the connection, uncounted, and block the other calls there. A message that stops
 //! arriving ends its call, and gives its memory back.
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use braid_common::budget::{MemoryBudget, MemoryCharge};
+use braid_common::budget::{MemoryBudget, OverheadCharge};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -67,7 +67,7 @@ struct ChargedRequestBody<B> {
     prefixes: GrpcPrefixScanner,
     /// For the message that has begun to arrive. One that is rejected is read to its end and dropped, because HTTP/2 closes a connection
     /// after many frames for calls that have ended.
-    paid: Option<Result<MemoryCharge, Status>>,
+    paid: Option<Result<Option<OverheadCharge>, Status>>,
     /// How long such a message may pause, and the end of the current pause.
     timeout: Duration,
     stall: Option<Pin<Box<Sleep>>>,

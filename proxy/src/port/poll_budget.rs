@@ -21,13 +21,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::admission::FlowKey;
-use crate::context::admit::SocketBacklog;
+use crate::admit::SocketBacklog;
 
 /// Bytes per poll: some 2,600 keep-alives.
 const POLL_BYTES: usize = 64 << 10;
 /// A poll may read this many times as much of calls that are rejected at once.
 const DROPPED_FACTOR: usize = 8;
-/// But it drops calls only for this long. With little CPU, admitted calls would otherwise wait for seconds at each of their steps.
+/// A poll drops rejected calls for at most this long. With little CPU, admitted calls would otherwise wait for seconds at each of their steps.
 const DROP_TIME_MAX: Duration = Duration::from_millis(20);
 /// The age at which a backlog counts as new again. Rejecting all its calls has not ended it, because the client retries them too fast.
 const BACKLOG_AGE_MAX: Duration = Duration::from_secs(4);

@@ -13,7 +13,6 @@ use braid_proto::etcd::v3electionpb::{
     ResignRequest, ResignResponse,
 };
 use braid_proto::key::prefix_end;
-use braid_proto::pb::ClientBound;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use tonic::{Code, Request, Response, Status};
@@ -21,7 +20,6 @@ use tonic::{Code, Request, Response, Status};
 use super::local_watch::LocalWatch;
 use super::waiter::QueueWaiter;
 use super::{RecipeCaller, RecipeContext, created_at, op, prefix};
-use crate::in_flight::{InFlightPermit, too_many};
 use crate::request_recorder::annotate;
 
 const NOT_LEADER: &str = "election: not leader";
@@ -61,13 +59,11 @@ impl Election for ElectionService {
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
         let by = self.0.identify(&request).await?;
-        let ticket = self.0.context.resting.begin_with_reserve().ok_or_else(|| too_many(ClientBound::Resting))?;
         let observer = ElectionObserver {
             recipes: Arc::clone(&self.0),
             prefix: prefix(&request.get_ref().name),
             phase: ObserverPhase::Read,
             by,
-            _ticket: ticket,
         };
         let leaders = futures::stream::try_unfold(observer, |mut observer| async move {
             let leader = observer.next().await?;
@@ -144,7 +140,6 @@ struct ElectionObserver {
     prefix: Bytes,
     phase: ObserverPhase,
     by: RecipeCaller,
-    _ticket: InFlightPermit,
 }
 
 enum ObserverPhase {

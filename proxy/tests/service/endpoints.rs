@@ -25,9 +25,9 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tonic::Code;
 use tonic::transport::Channel;
-use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::client::{Client, fails, fails_as};
 use crate::cluster::{CLUSTER, Cluster, MEMBER};
@@ -299,11 +299,45 @@ async fn admin_calls_go_to_placement() {
 }
 
 #[tokio::test]
-async fn the_health_service_serves() {
+async fn the_health_service_reports_a_closed_cluster() {
     let cluster = Cluster::local(&[]).await;
     let mut client = HealthClient::new(cluster.channel().await);
-    let response = client.check(HealthCheckRequest { service: String::new() }).await.expect("served").into_inner();
-    assert_eq!(response.status(), ServingStatus::Serving);
+    let mut changes = client.watch(HealthCheckRequest::default()).await.expect("served").into_inner();
+    next_status_is(&mut changes, ServingStatus::Serving).await;
+    cluster.placement.word.lock().closed_by = Some(pb::ClosedBy { restore: true, ..Default::default() });
+    next_status_is(&mut changes, ServingStatus::NotServing).await;
+    let response = client.check(HealthCheckRequest::default()).await.expect("served").into_inner();
+    assert_eq!(response.status(), ServingStatus::NotServing);
+    // A restore needs its endpoints, which orchestrators list only while they are ready.
+    expect(&cluster, "/readyz", "200 OK", "ok\n").await;
+    cluster.placement.word.lock().closed_by = Some(pb::ClosedBy::default());
+    next_status_is(&mut changes, ServingStatus::Serving).await;
+    let unknown = client.check(HealthCheckRequest { service: "other".to_owned() }).await;
+    assert_eq!(unknown.expect_err("there is no such service").code(), Code::NotFound);
+}
+
+#[tokio::test]
+async fn a_proxy_that_cannot_load_its_users_is_not_ready() {
+    let cluster = Cluster::local(&[]).await;
+    let mut client = HealthClient::new(cluster.channel().await);
+    let mut changes = client.watch(HealthCheckRequest::default()).await.expect("served").into_inner();
+    next_status_is(&mut changes, ServingStatus::Serving).await;
+    *cluster.placement.user_pages.lock() = Some(vec![pb::UserRow { name: "?".into(), value: None }]);
+    next_status_is(&mut changes, ServingStatus::NotServing).await;
+    for path in ["/readyz", "/health", "/health?serializable=true"] {
+        let (status, page) = get(&cluster, path).await;
+        assert!(status.contains("503") && page.contains("users and roles are not loaded: an auth record"), "{page}");
+    }
+    expect(&cluster, "/livez", "200 OK", "ok\n").await;
+    *cluster.placement.user_pages.lock() = Some(Vec::new());
+    next_status_is(&mut changes, ServingStatus::Serving).await;
+    expect(&cluster, "/readyz", "200 OK", "ok\n").await;
+}
+
+/// Waits for `status`. On a busy machine, a proxy that has just started may first report another one.
+async fn next_status_is(changes: &mut tonic::Streaming<HealthCheckResponse>, status: ServingStatus) {
+    let wait = async { while changes.message().await.expect("served").expect("it goes on").status() != status {} };
+    tokio::time::timeout(Duration::from_secs(30), wait).await.expect("the status changes");
 }
 
 /// Status line and body of a GET over HTTP/1.
@@ -469,7 +503,7 @@ async fn a_stream_counts_as_handled_when_it_ends_and_as_canceled_when_its_client
 #[tokio::test]
 async fn too_many_requests_are_refused_and_the_bound_frees_itself() {
     let world = World::new(&[]);
-    let cluster = Cluster::start(world, &[1, 2, 3], Default::default(), |config| config.max_in_flight = 2).await;
+    let cluster = Cluster::with_room_for(2, world).await;
     let mut client = cluster.client().await;
     client.put("k", "0").await.expect("served");
     for _ in 0..2 {

@@ -235,7 +235,7 @@ async fn what_a_store_leaves_open_is_asked_for_alone() {
 
 #[tokio::test]
 async fn a_busy_proxy_goes_on_renewing() {
-    let cluster = spread(|config| config.max_in_flight = 1).await;
+    let cluster = Cluster::with_room_for(1, World::cut([lease_key(1_000), lease_key(2_000)])).await;
     // A write waits for the first heartbeat. Before that, the proxy rejects calls with "no leader".
     cluster.client().await.put("k", "0").await.expect("served");
     let leases = [1, 1_001, 2_001];

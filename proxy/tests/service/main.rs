@@ -5,6 +5,7 @@
 
 mod client;
 mod cluster;
+mod connections;
 mod endpoints;
 mod faults;
 mod feeds;

@@ -3,19 +3,15 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::{LeaseKeepAliveRequest, WatchRequest};
 use braid_proto::key::lease_key;
-use braid_proto::pb::ClientBound;
-use braid_proto::{error, limits_reached};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
-use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpStream;
 use tonic::Code;
-use tonic::transport::Channel;
 use tower::ServiceExt as _;
 
 use crate::client::{Client, range};
@@ -180,26 +176,4 @@ async fn small_puts_do_not_queue_behind_large_ones_that_wait_for_memory() {
     }
     client.timeout = Duration::from_millis(500);
     client.put("small", "1").await.expect("served");
-}
-
-#[tokio::test]
-async fn connections_beyond_the_limit_are_closed_until_others_end() {
-    let cluster =
-        Cluster::start(World::new(&[]), &[1, 2, 3], HashMap::new(), |config| config.max_connections = 2).await;
-    let mut client = cluster.client().await;
-    let idle = TcpStream::connect(cluster.address).await.expect("connected");
-    let mut refused = TcpStream::connect(cluster.address).await.expect("connected");
-    assert_eq!(refused.read(&mut [0]).await.expect("closed"), 0);
-    assert!(limits_reached::reached_lately().contains(&ClientBound::Connections));
-    client.put("k", "1").await.expect("served");
-
-    drop(idle);
-    let endpoint = Channel::from_shared(format!("http://{}", cluster.address)).expect("an address");
-    // The proxy notices the end a moment later.
-    let reconnects = async {
-        while Client::new(endpoint.connect_lazy()).put("k", "2").await.is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), reconnects).await.expect("there is room again");
 }

@@ -2,10 +2,12 @@
 
 use std::collections::HashMap;
 
+use braid_common::budget::Overhead;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use braid_proxy::in_flight::STREAM_BYTES;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -93,35 +95,32 @@ async fn stopping_the_proxy_ends_streams_at_once() {
 
 #[tokio::test]
 async fn a_client_that_ends_no_watches_keeps_only_itself_out() {
-    let world = World::new(&[]);
-    let cluster = Cluster::start(world, &[1, 2, 3], HashMap::new(), |config| {
-        (config.max_resting_of_client, config.max_resting) = (2, 3);
-    })
-    .await;
+    // A connection's share is then two streams.
+    let cluster = Cluster::with_room_for(1, World::new(&[])).await;
     let forgetful = cluster.channel().await;
     // It lives until the sender of its requests is dropped.
     let watch = async |channel: &Channel| {
-        let (asks, asked) = mpsc::unbounded_channel();
-        asks.send(create(0, "")).expect("somebody listens");
+        let (asks, asked) = mpsc::unbounded_channel::<WatchRequest>();
         let responses = WatchClient::new(channel.clone()).watch(UnboundedReceiverStream::new(asked)).await?;
         Ok::<_, Status>((asks, responses.into_inner()))
     };
     let first = watch(&forgetful).await.expect("a stream");
     let _second = watch(&forgetful).await.expect("a stream");
     let refused = watch(&forgetful).await.expect_err("it has two");
-    let names_limit = refused.message().contains("this connection has reached its limit of 2 watches");
+    let names_limit = refused.message().contains("this connection has reached its limit of watches");
     assert!(refused.code() == Code::ResourceExhausted && names_limit, "{refused}");
     Client::new(forgetful.clone()).put("k", "1").await.expect("what works is counted apart");
 
     let others = cluster.channel().await;
     let _third = watch(&others).await.expect("there is a place for somebody else");
-    let full = watch(&others).await.expect_err("all places are taken");
+    let rest = cluster.budget.take_overhead_anyway(Overhead::Connection, cluster.budget.idle_room());
+    let full = watch(&cluster.channel().await).await.expect_err("all memory is taken");
     assert_eq!(
         (full.code(), full.message()),
         (Code::Unavailable, error::TOO_MANY_REQUESTS.message),
         "clients retry that"
     );
-    drop(first);
+    drop((first, rest));
     // The proxy hears of it a moment later.
     while cluster.proxy.in_flight() > 2 {
         tokio::task::yield_now().await;
@@ -130,13 +129,26 @@ async fn a_client_that_ends_no_watches_keeps_only_itself_out() {
 }
 
 #[tokio::test]
-async fn a_connection_that_takes_all_streams_leaves_the_reserve_to_others() {
-    let cluster = Cluster::start(World::new(&[]), &[1, 2, 3], HashMap::new(), |config| config.max_resting = 32).await;
-    let (mut leaking, mut leaked) = (WatchClient::new(cluster.channel().await), Vec::new());
+async fn a_connection_that_leaks_streams_leaves_a_third_to_others() {
+    let cluster = Cluster::start(World::new(&[]), &[1, 2, 3], HashMap::new(), |_| {}).await;
+    let channel = cluster.channel().await;
+    Client::new(channel.clone()).put("k", "1").await.expect("served");
+    let _others =
+        cluster.budget.take_overhead_anyway(Overhead::Connection, cluster.budget.idle_room() - 96 * STREAM_BYTES);
+    let (mut leaking, mut leaked) = (WatchClient::new(channel), Vec::new());
     while let Ok(stream) = leaking.watch(tokio_stream::pending::<WatchRequest>()).await {
         leaked.push(stream);
     }
-    assert_eq!(leaked.len(), 32);
+    assert_eq!(leaked.len(), 64);
     let response = next(&mut open(&cluster, vec![create(0, "")]).await).await;
     assert!(response.created && !response.canceled, "{response:?}");
+}
+
+#[tokio::test]
+async fn an_oversized_watch_request_gets_the_same_error_as_other_calls() {
+    let cluster = Cluster::local(&[]).await;
+    let create = WatchCreateRequest { key: vec![7; 3 << 20].into(), ..Default::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let status = open(&cluster, vec![request]).await.message().await.expect_err("too large");
+    assert!(status.code() == Code::ResourceExhausted && status.message().contains("larger than max"), "{status}");
 }

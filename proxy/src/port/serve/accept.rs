@@ -38,6 +38,8 @@ struct ListeningPort {
     tls: Option<Acceptor>,
     /// Handshakes that are still running when the port closes are dropped.
     handshakes: JoinSet<Option<NewConnection>>,
+    /// Called when a connection is closed for lack of file descriptors.
+    when_out_of_files: Box<dyn Fn() + Send + Sync>,
 }
 
 pub struct NewConnection {
@@ -57,7 +59,12 @@ pub enum AcceptedStream {
 impl ClientAcceptor {
     /// Accepts connections at `listener`, with TLS if `tls` is given.
     pub fn at(listener: impl Into<SocketListener>, tls: Option<Acceptor>) -> Self {
-        let port = ListeningPort { listener: listener.into(), tls, handshakes: JoinSet::new() };
+        let port = ListeningPort {
+            listener: listener.into(),
+            tls,
+            handshakes: JoinSet::new(),
+            when_out_of_files: Box::new(|| ()),
+        };
         Self { port, greeted: JoinSet::new(), kept: Vec::new() }
     }
 
@@ -77,6 +84,11 @@ impl ClientAcceptor {
         }
         is_here.send_replace(true);
         self
+    }
+
+    /// Calls `react` whenever a connection is closed for lack of file descriptors.
+    pub(super) fn when_out_of_files(&mut self, react: impl Fn() + Send + Sync + 'static) {
+        self.port.when_out_of_files = Box::new(react);
     }
 
     /// The next connection. Cancel-safe: no connection is lost.
@@ -131,7 +143,10 @@ impl ListeningPort {
                             Some(NewConnection { from, connection })
                         });
                     }
-                    Ok(_) => _ = limits_reached::reached(ClientBound::Connections),
+                    Ok(_) => {
+                        limits_reached::reached(ClientBound::Connections);
+                        (self.when_out_of_files)();
+                    }
                     Err(error) => refused(&error).await,
                 },
             }
@@ -161,6 +176,20 @@ async fn serve_early_page(
 }
 
 impl AcceptedStream {
+    /// The socket, below TLS if the connection has that.
+    pub(super) fn socket(&self) -> &Socket {
+        match self {
+            Self::Plain(socket) => socket,
+            Self::Secured(accepted) => accepted.stream.get_ref().0,
+        }
+    }
+
+    /// Whether the client runs on this machine: it uses a Unix socket, or connects from the address that it connects to.
+    pub(super) fn is_local(&self) -> bool {
+        let Socket::Tcp(stream) = self.socket() else { return true };
+        matches!((stream.peer_addr(), stream.local_addr()), (Ok(client), Ok(server)) if client.ip() == server.ip())
+    }
+
     /// Peeks at the first byte from the client; `None` if it has disconnected.
     async fn first_byte(&mut self) -> Option<u8> {
         match self {

@@ -31,7 +31,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::context::seen_revision::SeenRevision;
+use crate::read_state::seen_revision::SeenRevision;
 
 /// How long to wait for the sequencer before the last known revision is used.
 const SEQUENCER_TIMEOUT: Duration = Duration::from_millis(250);
@@ -76,7 +76,7 @@ impl WatchStarts {
         self.bound_or(self.max_seen_revision(), begins)
     }
 
-    /// The same, but it waits for the sequencer however long that takes.
+    /// Like [`Self::bound`], but waits for the sequencer however long that takes.
     pub fn confirmed_bound(self: &Arc<Self>, begins: bool) -> BoxFuture<'static, ReadBound> {
         self.bound_or(ReadBound { revision: 0, compacted: 0 }, begins)
     }

@@ -2,11 +2,13 @@
 //!
 //! A read may wait until its client's deadline, and its time limit starts afterwards. A write waits within its time limit (rule P4).
 
+pub(crate) mod memory_wait;
+
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::budget::{MemoryCharge, SMALL_BYTES, UNCOUNTED_BYTES, WRITE_COPIES, wait_in};
+use braid_common::budget::{Overhead, OverheadCharge, SMALL_BYTES, UNCOUNTED_BYTES, WRITE_COPIES, wait_in};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
 use braid_proto::id::StoreId;
@@ -25,48 +27,48 @@ use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
-use super::ProxyContext;
 use crate::admission::{AdmissionLane, AdmissionSlot, BACKLOG_SHARE, CallClass, FlowKey, Rejected};
-use crate::context::memory_wait::RequestMemory;
-use crate::context::small_ranges::RangeSize;
+use crate::context::ProxyContext;
 use crate::in_flight::ClientInFlight;
 use crate::in_flight::unsent::UnsentResponse;
+use memory_wait::RequestMemory;
 
 thread_local! {
     static CURRENT: RefCell<Option<CallOrigin>> = const { RefCell::new(None) };
 }
 
-/// Where a call comes from. The client port lends it to the thread while it polls the call, like its trace.
+/// The connection that a call comes from. The client port puts this into a thread-local variable while it polls the call.
 pub struct CallOrigin {
     pub client: Arc<ClientInFlight>,
     pub backlog: Option<SocketBacklog>,
-    /// Set by the service when it responds.
+    /// Counts the call's response until it is sent. The service sets this when it responds.
     pub response: Option<UnsentResponse>,
 }
 
-/// Calls may have waited in the socket of a connection that is behind, so they count as old as its backlog. That is too old if the backlog
-/// never ends, so a connection that has been behind for long first catches up: none of its calls begins until all are read. This
-/// applies only while the proxy lacks CPU.
+/// The unread data of a connection that the proxy does not read fast enough, because it lacks CPU.
+///
+/// A call may have waited in the socket, so it counts as being as old as the backlog. That overstates the age if the backlog never ends. So a
+/// connection that has been behind for long first catches up: none of its calls begins until all are read.
 pub struct SocketBacklog {
     pub age: Duration,
     /// Changes when the connection has caught up, or its backlog counts as new again.
     pub end: watch::Receiver<Option<Instant>>,
 }
 
-/// What a call needs.
+/// What admission control needs to know about a call.
 #[derive(Clone)]
 pub struct CallDemand {
     pub class: CallClass,
-    /// The internal key whose region serves it, if that is known.
+    /// The internal key whose region serves the call, if that is known.
     pub key: Option<Bytes>,
-    /// Whether the nearest replica serves it, rather than the leader.
+    /// Whether the nearest replica serves the call, rather than the leader.
     pub any_replica: bool,
     pub range_end: Bytes,
-    /// The size of its request.
+    /// The size of the call's request.
     pub bytes: usize,
 }
 
-/// A call that may begin.
+/// The slot, the memory and the time limits of a call that may begin.
 pub struct Admitted {
     pub timeouts: Timeouts,
     slot: Option<AdmissionSlot>,
@@ -74,7 +76,7 @@ pub struct Admitted {
 }
 
 impl CallOrigin {
-    /// Runs a part of a call.
+    /// Runs `work`, a part of a call, with `origin` as the current one.
     pub fn enter<T>(origin: &mut Option<Self>, work: impl FnOnce() -> T) -> T {
         trace::with_swapped(&CURRENT, origin, work)
     }
@@ -86,7 +88,7 @@ impl CallOrigin {
 }
 
 impl CallDemand {
-    /// A small call that goes to no particular store.
+    /// The demand of a small call that goes to no particular store.
     pub fn of(class: CallClass) -> Self {
         Self { class, key: None, any_replica: false, range_end: Bytes::new(), bytes: 0 }
     }
@@ -106,13 +108,7 @@ impl CallDemand {
         }
     }
 
-    /// A range that was small when it was last read counts as a get.
-    pub fn known_range(range: &RangeRequest, size: Option<&RangeSize>) -> Self {
-        let demand = Self::range(range);
-        if size.is_some_and(RangeSize::was_small) { Self { class: CallClass::Get, ..demand } } else { demand }
-    }
-
-    /// That of its first write, otherwise of a scan, otherwise of a get.
+    /// The demand of a transaction of `bytes`: that of its first write, otherwise of a scan, otherwise of a get.
     pub fn txn(txn: &TxnRequest, bytes: usize) -> Self {
         let mut read: Option<&RangeRequest> = None;
         for op in txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request) {
@@ -173,11 +169,20 @@ impl ProxyContext {
         Ok(Admitted { timeouts, slot, memory })
     }
 
-    /// Pays for a request that arrives or waits. One that could never begin is rejected here.
-    pub(crate) fn receive(&self, bytes: usize) -> Result<MemoryCharge, Status> {
-        let charge =
-            self.inbox.try_take(bytes).filter(|_| self.budget().fits_alone(bytes.saturating_mul(WRITE_COPIES)));
-        charge.ok_or_else(|| self.budget().rejection().into())
+    /// Charges a request of `bytes` while it arrives or waits. Small requests need no charge.
+    ///
+    /// # Errors
+    /// There is no room, or the request is too large ever to begin.
+    pub(crate) fn receive(&self, bytes: usize) -> Result<Option<OverheadCharge>, Status> {
+        let budget = self.budget();
+        if bytes < UNCOUNTED_BYTES {
+            return Ok(None);
+        }
+        let charge = budget.try_take_overhead(Overhead::Message, bytes);
+        charge
+            .filter(|_| budget.fits_alone(bytes.saturating_mul(WRITE_COPIES)))
+            .map(Some)
+            .ok_or_else(|| budget.rejection().into())
     }
 
     /// The flow of a call with these `headers`, and this `name` in its certificate.
@@ -195,12 +200,12 @@ impl ProxyContext {
         self.config.admission_control && (cpu_saturation::is_saturated() || self.admission.closed_lanes() > 0)
     }
 
-    /// Whether a call may wait for its client to read. Such calls leave half of the proxy's places to others.
+    /// Whether a call may wait for its client to read. Such calls leave half of the memory for calls to others.
     pub(crate) fn may_park(&self) -> bool {
-        !self.in_flight.is_half_full() && !self.inbox.is_tight()
+        !self.in_flight.is_half_full() && self.in_flight.message_fill() <= 0.5
     }
 
-    /// `None`: the call may begin without a slot.
+    /// Waits until the connection may start a call, and then for a slot in `lane`. Returns `None` if the call may begin without a slot.
     async fn queue(
         &self,
         lane: &Arc<AdmissionLane>,
@@ -211,8 +216,8 @@ impl ProxyContext {
         mut deadline: Instant,
     ) -> Result<Option<AdmissionSlot>, Status> {
         let (_wait, unsent) = (trace::wait(RequestPhase::Throttle), &client.unsent);
-        let is_crowded = self.in_flight.is_nearly_full()
-            || (bytes >= UNCOUNTED_BYTES && self.inbox.held() > self.inbox.limit() / 4 * 3);
+        let is_crowded =
+            self.in_flight.is_nearly_full() || (bytes >= UNCOUNTED_BYTES && self.in_flight.message_fill() > 0.75);
         if !unsent.allows_call()
             && (!self.may_park() || wait_in(&unsent.calls, deadline, || unsent.allows_call()).await.is_none())
         {

@@ -3,7 +3,7 @@
 //!
 //! Ranges and read-only transactions also take turns (`kv::read_retry`). Writes do not: each would have to wait for the commit of the one before.
 
-use braid_common::budget::{MemoryCharge, WRITE_COPIES, is_rejection, is_shortage, kv_bytes};
+use braid_common::budget::{MemoryCharge, Overhead, WRITE_COPIES, is_rejection, is_shortage, kv_bytes};
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
@@ -38,7 +38,7 @@ impl RequestMemory {
     /// There was no room by `deadline`.
     pub async fn take(context: &ProxyContext, bytes: usize, deadline: Instant) -> Result<Self, Status> {
         // A request that is larger than the share takes most of it.
-        let share = context.request_share.take_for_write(bytes.min(context.request_share.limit() / 5), deadline);
+        let share = context.request_share.take_for_write(bytes.min(context.request_share.available() / 5), deadline);
         let share = share.await.map_err(|_| context.budget().shortage())?;
         let budget = context.budget();
         let mut charge = budget.take_for_write(bytes, deadline).await?;
@@ -52,7 +52,7 @@ impl RequestMemory {
     /// Repeats a write while it ends with a shortage, which means that it had no effect. Between attempts, the request counts as queued.
     ///
     /// # Errors
-    /// That of the last attempt.
+    /// The error of the last attempt.
     pub async fn write<T, Attempt: Future<Output = Result<T, Status>>>(
         &mut self,
         context: &ProxyContext,
@@ -65,7 +65,7 @@ impl RequestMemory {
                 Err(status) if is_shortage(&status) => status,
                 answer => return answer,
             };
-            let _queued = context.inbox.take_anyway(self.bytes);
+            let _queued = context.budget().take_overhead_anyway(Overhead::Message, self.bytes);
             drop(std::mem::take(&mut self.charges));
             wait.after(shortage, timeouts.deadline).await?;
             *self = Self::take(context, self.bytes, timeouts.deadline).await?;
