@@ -160,10 +160,13 @@ impl<'a> LockAcquisition<'a> {
             self.locks.request_lock(&parts[index], policy, self.timeouts)
         });
         let responses: Result<Vec<LockAttempt>, _> = join_all(requests).await.into_iter().collect();
-        let outcome = responses.and_then(|responses| {
-            self.locks.requested_keys.truncate(held);
-            self.record(indexes.iter().copied().zip(responses), wait)
-        });
+        let outcome = match responses {
+            Ok(responses) => {
+                self.locks.requested_keys.truncate(held);
+                self.record(indexes.iter().copied().zip(responses), wait)
+            }
+            Err(why) => Err(why),
+        };
         if outcome.is_err() {
             self.restart().await;
         }
@@ -171,6 +174,7 @@ impl<'a> LockAcquisition<'a> {
     }
 
     /// Keeps the locks that `responses` grant, and tells the conflict table what the requests have met.
+    #[expect(clippy::result_large_err, reason = "the asynchronous caller returns the same error")]
     fn record(
         &mut self,
         responses: impl Iterator<Item = (usize, LockAttempt)>,
