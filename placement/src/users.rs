@@ -15,14 +15,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_auth::AuthStore;
+use braid_auth::{AuthStore, PAGE_BYTES};
+use braid_common::task_monitor::TaskMonitor;
 use braid_proto::cluster_version::Gate;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, TokenKey, UserChange};
+use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, ReadUsersRequest, TokenKey, UserChange};
 use braid_world::{sabotage, world};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
@@ -33,6 +34,8 @@ use crate::liveness::PROXY_DOWN;
 use crate::peer_credential;
 use crate::state::{PlacementApplyResult, PlacementState};
 use crate::state_machine::ProposeError;
+
+pub mod source_root;
 
 /// How long a proxy's request waits for a change. The proxy then sends the next one at once.
 const HOLD: Duration = Duration::from_secs(1);
@@ -190,8 +193,9 @@ fn unconfirmed_proxy(context: &PlacementContext, term: Term, version: u64) -> Op
 /// Records which version a proxy uses, and answers when there is a newer one.
 pub async fn follow(context: &PlacementContext, term: Term, request: &FollowUsersRequest) -> FollowUsersResponse {
     if request.at_once {
-        let (version, updates) =
-            context.replica.read(|state| (state.users().version(), updates_since(state.users(), request.version)));
+        let (version, updates) = context.replica.read(|state| {
+            (state.users().version(), updates_since(state.users(), request.version, request.reads_pages))
+        });
         return FollowUsersResponse { version, decide_ms: 0, ..updates.unwrap_or_default() };
     }
     let deadline = Instant::now() + HOLD;
@@ -201,7 +205,7 @@ pub async fn follow(context: &PlacementContext, term: Term, request: &FollowUser
     let version = context.followers(term).on_request(request, newest, Instant::now());
     context.users.followed.send_replace(());
     loop {
-        let updates = context.replica.read(|state| updates_since(state.users(), version));
+        let updates = context.replica.read(|state| updates_since(state.users(), version, request.reads_pages));
         if let Some(updates) = updates {
             return updates;
         }
@@ -216,18 +220,27 @@ fn nothing() -> FollowUsersResponse {
 }
 
 /// What a proxy with `version` lacks; `None`: nothing.
-fn updates_since(book: &AuthStore, version: Option<u64>) -> Option<FollowUsersResponse> {
+fn updates_since(book: &AuthStore, version: Option<u64>, reads_pages: bool) -> Option<FollowUsersResponse> {
     if version == Some(book.version()) {
         return None;
     }
     let changed = version.and_then(|version| book.changed_since(version));
     let whole = changed.is_none();
+    if reads_pages {
+        let request = ReadUsersRequest { since: version.filter(|_| !whole), ..ReadUsersRequest::default() };
+        let page = book.page(&request, PAGE_BYTES);
+        let needs_pages = page.next.is_some();
+        let rows = if needs_pages { Vec::new() } else { page.rows };
+        return Some(FollowUsersResponse { version: book.version(), rows, whole, needs_pages, ..nothing() });
+    }
+    // Gate::Since0_7.
     let rows = changed.map_or_else(|| book.rows(), |names| names.into_iter().map(|name| book.wire_row(name)).collect());
     Some(FollowUsersResponse { version: book.version(), rows, whole, ..nothing() })
 }
 
 /// Creates a new key for tokens when the last one is old.
 pub async fn renew_keys(context: &PlacementContext, term: Term) {
+    let monitor = TaskMonitor::new("rotate the token signing key");
     loop {
         tokio::time::sleep(KEY_CHECK_INTERVAL).await;
         let is_due = context.replica.read(|state| {
@@ -236,7 +249,9 @@ pub async fn renew_keys(context: &PlacementContext, term: Term) {
         });
         let is_due = is_due && !peer_credential::pins_token_key(context, term);
         if is_due && let Err(why) = commit(context, term, Change::TokenKey(random_key())).await {
-            tracing::warn!(?why, "failed to rotate the token signing key; still using the old one");
+            monitor.fail(&format!("{why:?}"));
+        } else {
+            monitor.clear();
         }
     }
 }
@@ -251,15 +266,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn more_than_a_page_is_sent_only_to_a_proxy_that_reads_no_pages() {
+        let mut book = AuthStore::default();
+        book.apply(Change::TokenKey(TokenKey { secret: vec![7; PAGE_BYTES].into(), ..random_key() })).expect("done");
+        for version in [None, Some(0)] {
+            let sent = |reads_pages| {
+                let update = updates_since(&book, version, reads_pages).expect("one change");
+                (update.needs_pages, update.rows.len(), update.whole)
+            };
+            assert_eq!([sent(true), sent(false)], [(true, 0, version.is_none()), (false, 1, version.is_none())]);
+        }
+    }
+
+    #[test]
     fn who_follows_is_told_what_it_lacks() {
         let mut book = AuthStore::default();
-        assert!(updates_since(&book, None).is_some_and(|updates| updates.whole), "an empty state has to be sent, too");
-        assert_eq!(updates_since(&book, Some(0)), None);
+        assert!(
+            updates_since(&book, None, true).is_some_and(|updates| updates.whole),
+            "an empty state has to be sent, too"
+        );
+        assert_eq!(updates_since(&book, Some(0), true), None);
         book.apply(Change::TokenKey(random_key())).expect("done");
-        let update = updates_since(&book, Some(0)).expect("one change");
+        let update = updates_since(&book, Some(0), true).expect("one change");
         assert_eq!((update.version, update.rows.len(), update.whole), (1, 1, false));
         assert!(
-            updates_since(&book, Some(7)).is_some_and(|updates| updates.whole),
+            updates_since(&book, Some(7), true).is_some_and(|updates| updates.whole),
             "it has a version that does not exist"
         );
     }

@@ -25,6 +25,9 @@ pub const REGION_UNRESPONSIVE: &str = "braid: the request needs region";
 /// Store to proxy: begins a region's rejection of restored keys, for example where there are, or were, others.
 pub const NOT_RESTORED: &str = "braid: not restored: ";
 
+/// Proxy to command: why a login fails at a cluster that is being filled.
+pub const ONLY_ROOT: &str = "braid: this cluster is being filled, and has only its source's user root until it opens";
+
 /// Store to proxy: the error of a request that outdated permissions have authorised. It has had no effect.
 pub const OUTDATED_AUTH: &str = "braid: users or roles have changed since the request was authorised; send it again";
 

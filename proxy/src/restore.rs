@@ -8,7 +8,7 @@
 //!
 //! Reads do not see these keys until the sequencer has moved beyond them. So if the restore ends early, the cluster looks empty, and
 //! regions with such keys accept no writes (`store::region::effects`). Leases are restored after the keys, and none expires until the cluster
-//! opens. Users are restored before the cluster opens, because without users everyone could read and change the keys.
+//! opens. If the source has authentication enabled, its user root arrives before the first key, and the others before the cluster opens.
 //!
 //! The newest revision of a cluster without any write can be higher than those of the keys, because it rises with every change of
 //! placement's leader. Reads have been told then that there is nothing up to there. So the cluster always continues above it. Until then,
@@ -36,13 +36,14 @@ use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
 use braid_proto::loss;
 use braid_proto::pb::restoration_server::Restoration;
+use braid_proto::pb::standby_report::Finding;
 use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CompactRequest, CompactRestoreRequest, CompactRestoreResponse,
     FinishRestoreRequest, GetRestoreRequest, GetRestoreResponse, GrantLeaseRequest, LeaseRange, ListRestoredRequest,
     ListRestoredResponse, LoadRestoreRequest, LoadRestoreResponse, ReadRestoredRequest, ReadRestoredResponse,
-    ReportRestoreRequest, ReportRestoreResponse, ReportStandbyResponse, RestoreDone, RestoreEnd, RestorePart,
-    RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, ShowRestoredRequest,
-    ShowRestoredResponse, StandbyReport, UserChange, region_request, region_response,
+    ReportRestoreRequest, ReportRestoreResponse, ReportStandbyResponse, RestoreCheckpoint, RestoreDone, RestoreEnd,
+    RestorePart, RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn,
+    ShowRestoredRequest, ShowRestoredResponse, StandbyReport, UserChange, region_request, region_response,
 };
 use braid_store_client::read_revision::placement_unavailable;
 use braid_store_client::regions::{CallError, RegionCall};
@@ -65,6 +66,7 @@ use crate::cluster::members;
 use crate::context::ProxyContext;
 use crate::kv::range;
 use crate::lease::{self, grant, list};
+use crate::restore_secret::{SecretDigest, protected_restore};
 use crate::store_response::unexpected;
 
 mod leftover_check;
@@ -73,12 +75,10 @@ mod pre_split;
 mod region_queues;
 mod resumable;
 mod route_groups;
-mod secret;
 mod users;
 
 use region_queues::{ReadyRestoreBatch, RestoreBatch, RestoreQueues};
 use route_groups::RouteGroups;
-use secret::SecretDigest;
 
 /// How often a request is sent if its outcome stays unknown, because leaders keep changing.
 const ATTEMPTS: u32 = 5;
@@ -101,15 +101,35 @@ pub struct RestoreService {
     report_turn: Mutex<()>,
 }
 
+/// Who may make a call without a login while a restore with a secret fills the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Callers {
+    /// The call checks the secret itself, or a command needs it before it can read the secret from its backups.
+    Any,
+    WithSecret,
+}
+
 impl RestoreService {
     pub fn new(context: Arc<ProxyContext>) -> Self {
         Self { context, report_turn: Mutex::default() }
     }
 
-    /// Fails unless the caller is root or authentication is off. Returns the request's secret, and its message.
-    async fn authorize<T: Audited>(&self, request: Request<T>) -> Result<(SecretDigest, T), Status> {
-        self.context.require_root(&request).await?;
-        Ok((SecretDigest::of(request.metadata())?, request.into_inner()))
+    /// Fails unless the caller is root, authentication is off, or a restore with a secret fills the cluster and `callers` allows the call.
+    /// Returns the request's secret, and its message.
+    async fn authorize<T: Audited>(&self, request: Request<T>, callers: Callers) -> Result<(SecretDigest, T), Status> {
+        let (secret, timeouts) = (SecretDigest::of(request.metadata())?, self.context.timeouts(request.metadata()));
+        let needs_no_login = |restore: Option<RestoreCheckpoint>| {
+            restore.is_some_and(|checkpoint| callers == Callers::Any || checkpoint.secret_digest == secret.0)
+        };
+        if needs_no_login(protected_restore(&self.context, timeouts).await?) {
+            audit::request(request.get_ref());
+        } else if let Err(denial) = self.context.require_root(&request).await
+            // Another load may have given a standby its secret and its root meanwhile.
+            && !needs_no_login(protected_restore(&self.context, timeouts).await?)
+        {
+            return Err(denial);
+        }
+        Ok((secret, request.into_inner()))
     }
 
     /// Moves the sequencer of an open cluster.
@@ -130,7 +150,7 @@ impl Restoration for RestoreService {
         &self,
         request: Request<BeginRestoreRequest>,
     ) -> Result<Response<BeginRestoreResponse>, Status> {
-        let (secret, request) = self.authorize(request).await?;
+        let (secret, request) = self.authorize(request, Callers::Any).await?;
         Box::pin(resumable::begin(&self.context, &secret, request)).await.map(Response::new)
     }
 
@@ -138,13 +158,14 @@ impl Restoration for RestoreService {
         &self,
         request: Request<LoadRestoreRequest>,
     ) -> Result<Response<LoadRestoreResponse>, Status> {
-        let (secret, request) = self.authorize(request).await?;
+        let callers = if resumable::adds_data(request.get_ref()) { Callers::Any } else { Callers::WithSecret };
+        let (secret, request) = self.authorize(request, callers).await?;
         Box::pin(resumable::load(&self.context, &secret, request)).await?;
         Ok(Response::new(LoadRestoreResponse {}))
     }
 
     async fn get_restore(&self, request: Request<GetRestoreRequest>) -> Result<Response<GetRestoreResponse>, Status> {
-        self.context.require_root(&request).await?;
+        self.authorize(request, Callers::Any).await?;
         resumable::get(&self.context).await.map(Response::new)
     }
 
@@ -152,7 +173,7 @@ impl Restoration for RestoreService {
         &self,
         request: Request<CompactRestoreRequest>,
     ) -> Result<Response<CompactRestoreResponse>, Status> {
-        let (secret, request) = self.authorize(request).await?;
+        let (secret, request) = self.authorize(request, Callers::WithSecret).await?;
         Box::pin(resumable::compact(&self.context, &secret, request)).await?;
         Ok(Response::new(CompactRestoreResponse {}))
     }
@@ -161,7 +182,7 @@ impl Restoration for RestoreService {
         &self,
         request: Request<ListRestoredRequest>,
     ) -> Result<Response<ListRestoredResponse>, Status> {
-        let (secret, request) = self.authorize(request).await?;
+        let (secret, request) = self.authorize(request, Callers::Any).await?;
         Box::pin(resumable::list(&self.context, &secret, request)).await.map(Response::new)
     }
 
@@ -169,7 +190,7 @@ impl Restoration for RestoreService {
         &self,
         request: Request<ShowRestoredRequest>,
     ) -> Result<Response<ShowRestoredResponse>, Status> {
-        let (secret, request) = self.authorize(request).await?;
+        let (secret, request) = self.authorize(request, Callers::Any).await?;
         let revision = Box::pin(resumable::show(&self.context, &secret, &request.source)).await?;
         Ok(Response::new(ShowRestoredResponse { revision }))
     }
@@ -178,7 +199,7 @@ impl Restoration for RestoreService {
         &self,
         request: Request<ReadRestoredRequest>,
     ) -> Result<Response<ReadRestoredResponse>, Status> {
-        let (secret, request) = self.authorize(request).await?;
+        let (secret, request) = self.authorize(request, Callers::Any).await?;
         let ranges = Box::pin(resumable::read(&self.context, &secret, request)).await?;
         Ok(Response::new(ReadRestoredResponse { ranges }))
     }
@@ -192,7 +213,9 @@ impl Restoration for RestoreService {
     }
 
     async fn report_standby(&self, request: Request<StandbyReport>) -> Result<Response<ReportStandbyResponse>, Status> {
-        let (secret, report) = self.authorize(request).await?;
+        let is_problem = matches!(request.get_ref().finding, Some(Finding::Problem(_)));
+        let callers = if is_problem { Callers::Any } else { Callers::WithSecret };
+        let (secret, report) = self.authorize(request, callers).await?;
         resumable::report(&self.context, &secret, report).await?;
         Ok(Response::new(ReportStandbyResponse {}))
     }
@@ -201,9 +224,8 @@ impl Restoration for RestoreService {
         &self,
         request: Request<Streaming<FinishRestoreRequest>>,
     ) -> Result<Response<RestoreDone>, Status> {
-        self.context.require_root(&request).await?;
-        let secret = SecretDigest::of(request.metadata())?;
-        let restored = Box::pin(resumable::finish(&self.context, &secret, request.into_inner())).await?;
+        let (secret, requests) = self.authorize(request, Callers::WithSecret).await?;
+        let restored = Box::pin(resumable::finish(&self.context, &secret, requests)).await?;
         self.context.heartbeater.fresh_or_last_status().await;
         Ok(Response::new(restored))
     }
@@ -263,13 +285,13 @@ struct RestoreSession<'s> {
     users: Vec<UserChange>,
     auth_revision: u64,
     settings: Vec<RestoredSetting>,
-    lanes: RestoreQueues,
+    queues: RestoreQueues,
     in_flight: JoinSet<Result<SentPart, Status>>,
 }
 
 /// The result of sending a part to a region.
 struct SentPart {
-    lane: Bytes,
+    queue: Bytes,
     /// The load, if the region no longer has all of these keys.
     left: Option<RestoreBatch>,
 }
@@ -284,7 +306,7 @@ impl<'s> RestoreSession<'s> {
             leases: Vec::new(),
             users: Vec::new(),
             settings: Vec::new(),
-            lanes: RestoreQueues::default(),
+            queues: RestoreQueues::default(),
             in_flight: JoinSet::new(),
         }
     }
@@ -300,7 +322,7 @@ impl<'s> RestoreSession<'s> {
     /// Sends transactions with internal keys to their regions.
     async fn spread(&mut self, RestoreBatch { txns, by_key, once_more }: RestoreBatch) -> Result<(), Status> {
         for (route, txns) in self.by_region(txns).await?.in_order() {
-            self.lanes.add(&route.range, RestoreBatch { txns, by_key, once_more });
+            self.queues.add(&route.range, RestoreBatch { txns, by_key, once_more });
         }
         self.send();
         Ok(())
@@ -308,22 +330,22 @@ impl<'s> RestoreSession<'s> {
 
     /// Sends the next part to every region that is not busy.
     fn send(&mut self) {
-        while let Some(ReadyRestoreBatch { lane, load }) = self.lanes.next() {
+        while let Some(ReadyRestoreBatch { queue, load }) = self.queues.next() {
             let RestoreBatch { txns, by_key, once_more } = load;
             let request = RestoreRequest { txns, again: true, by_key, once_more };
-            self.in_flight.spawn(put_in(Arc::clone(&self.context.regions), lane, request));
+            self.in_flight.spawn(put_in(Arc::clone(&self.context.regions), queue, request));
         }
     }
 
     /// Continues after a region has responded.
     async fn on_part_sent(&mut self, sent: Result<Result<SentPart, Status>, JoinError>) -> Result<(), Status> {
-        let SentPart { lane, left } = sent.map_err(|error| Status::internal(format!("braid: {error}")))??;
+        let SentPart { queue, left } = sent.map_err(|error| Status::internal(format!("braid: {error}")))??;
         let mut anew = Vec::new();
         match left {
-            None => self.lanes.done(lane),
-            Some(load) => anew = self.lanes.cut(&lane, load),
+            None => self.queues.done(queue),
+            Some(load) => anew = self.queues.cut(&queue, load),
         }
-        anew.extend(self.lanes.released());
+        anew.extend(self.queues.released());
         self.send();
         for load in anew {
             self.spread(load).await?;
@@ -493,10 +515,10 @@ async fn skip_to(numbers: &RevisionClient, revision: i64) -> Result<(), Status> 
 
 /// Sends one part to a region. Retries if the outcome is unknown because the region's leader has changed. An earlier call may have
 /// sent some of it.
-async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest) -> Result<SentPart, Status> {
+async fn put_in(regions: Arc<RegionClient>, queue: Bytes, request: RestoreRequest) -> Result<SentPart, Status> {
     let keys =
         || request.txns.iter().flat_map(|txn| &txn.changes).filter_map(|change| change.kv.as_ref()).map(|kv| &kv.key);
-    let Some(anchor) = keys().min().cloned() else { return Ok(SentPart { lane, left: None }) };
+    let Some(anchor) = keys().min().cloned() else { return Ok(SentPart { queue, left: None }) };
     let last = keys().max().cloned().unwrap_or_default();
     let within = |range: &KeyRange| range.contains(&anchor) && range.contains(&last);
     let mut op = region_request::Op::Restore(request);
@@ -506,7 +528,7 @@ async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest
         let asked = regions.call(region_call, timeouts().reporting_lost_regions()).await;
         let region_request::Op::Restore(request) = &mut op else { unreachable!("built above") };
         match asked {
-            Ok(region_response::Result::Restore(_)) => return Ok(SentPart { lane, left: None }),
+            Ok(region_response::Result::Restore(_)) => return Ok(SentPart { queue, left: None }),
             // Files can be ingested only where there are no keys. Otherwise the region adds what it lacks, change by change.
             Ok(region_response::Result::Error(error))
                 if request.by_key && !request.once_more && error.message.starts_with(NOT_RESTORED) =>
@@ -518,7 +540,7 @@ async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest
                 tracing::debug!("a region was split during the restore");
                 let RestoreRequest { txns, by_key, once_more, .. } = std::mem::take(request);
                 let left = RestoreBatch { txns, by_key, once_more };
-                return Ok(SentPart { lane, left: Some(left) });
+                return Ok(SentPart { queue, left: Some(left) });
             }
             Err(CallError::Failed(status)) if is_unknown(&status) && attempt < ATTEMPTS => {
                 tracing::info!(why = explain(&status), attempt, "resending part of a backup");

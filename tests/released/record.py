@@ -51,8 +51,8 @@ def admin_check(cluster: Cluster, included: dict[str, Any], *args: str) -> Check
     return {"run": ["braid", "admin", *cluster.user, "--output=json", *args], "includes": included}
 
 
-def closed_check() -> Check:
-    return {"run": ["etcdctl", "--command-timeout=1s", "get", "a"], "fails": "restore"}
+def closed_check(cluster: Cluster) -> Check:
+    return {"run": ["etcdctl", *cluster.user, "--command-timeout=1s", "get", "a"], "fails": "restore"}
 
 
 def write_keys(cluster: Cluster, label: str, lease: str) -> int:
@@ -192,23 +192,26 @@ def record_primary(program: Program, directory: Path) -> tuple[dict[str, Any], l
 def record_standby(program: Program, directory: Path, restored: list[Check]) -> dict[str, Any]:
     with Cluster(program, directory, "standby", 1) as cluster:
         cluster.start_all()
+        # From 0.7.0 on, a cluster that is being filled has its source's root.
+        cluster.user = ["--user=root:secret"]
         cluster.spawn("follow", program, "restore", "backups", "--follow")
         text = eventually("the standby to catch up", lambda: cluster.finding("standby"))
         cluster.kill("follow")
         cluster.stop("n1")
     facts = re.findall(r"standby of cluster \w+|has revision \d+", text)
     require(len(facts) == 2, f"the notice lacks the cluster or the revision: {text}")
-    checks = [{"run": ["braid", "admin", "--output=json", "health"], "says": fact} for fact in facts]
+    checks = [{"run": ["braid", "admin", *cluster.user, "--output=json", "health"], "says": fact} for fact in facts]
     # That needs the leases and users that the standby has stored.
     offline = ["--offline"] if program.has("restore", "--offline") else []
-    promotion = {"run": ["braid", "restore", "backups", *offline], "says": "restored"}
-    return {"members": cluster.peer_urls, "checks": [*checks, closed_check()], "finally": [promotion, *restored]}
+    promotion = {"run": ["braid", "restore", "backups", *cluster.user, *offline], "says": "restored"}
+    return {"members": cluster.peer_urls, "checks": [*checks, closed_check(cluster)], "finally": [promotion, *restored]}
 
 
 def record_unfinished_restore(program: Program, directory: Path, restored: list[Check]) -> dict[str, Any]:
     with Cluster(program, directory, "restoring", 1) as cluster:
         cluster.start_all()
         eventually("the first read", lambda: cluster.etcdctl("get", "a"))
+        cluster.user = ["--user=root:secret"]
         restore = cluster.spawn("restore", program, "restore", "backups")
         # The restore takes only milliseconds. So it runs in short slices, until the cluster knows of it.
         while True:
@@ -223,7 +226,7 @@ def record_unfinished_restore(program: Program, directory: Path, restored: list[
         cluster.start_all()
         eventually("the unfinished restore", lambda: cluster.finding("restore"))
         cluster.stop("n1")
-    checks = [admin_check(cluster, {"findings": [{"kind": "restore"}]}, "health"), closed_check()]
+    checks = [admin_check(cluster, {"findings": [{"kind": "restore"}]}, "health"), closed_check(cluster)]
     return {"members": cluster.peer_urls, "checks": checks, "finally": [{"run": ["braid", "restore", "backups"], "says": "restored"}, *restored]}
 
 

@@ -18,6 +18,7 @@ use crate::backup_state::{self, checkpoint, marks};
 use crate::context::PlacementContext;
 use crate::membership::change::{self, MemberListChangeError};
 use crate::state::PlacementState;
+use crate::users::{AuthChangeError, source_root};
 
 /// Commits the operation that `decide` returns, if any, one change at a time. All of them can be repeated.
 async fn commit(
@@ -65,6 +66,18 @@ async fn close_for_restore(context: &PlacementContext, term: Term) -> Result<(),
         MemberListChangeError::NotLeader => Status::unavailable("the placement leader has changed"),
         MemberListChangeError::NotDone(why) | MemberListChangeError::Unknown(why) => Status::unavailable(why),
     })
+}
+
+/// Every cause may pass, so the command repeats its call.
+fn root_not_copied(error: AuthChangeError) -> Status {
+    let why = match error {
+        AuthChangeError::Judged(error) => error.message.to_owned(),
+        AuthChangeError::NotYet(why)
+        | AuthChangeError::Unconfirmed(why)
+        | AuthChangeError::NotDone(why)
+        | AuthChangeError::Unknown(why) => why,
+    };
+    Status::unavailable(format!("braid: cannot enable authentication with the source's user root: {why}"))
 }
 
 /// Tells an unfinished restore that a recovery may lose what it has loaded.
@@ -189,11 +202,20 @@ impl BackupState for PlacementService {
         if let Some((term, change)) = term.zip(request.change) {
             self.context.leader_cache(term).liveness.note_restore(Instant::now());
             let begins = matches!(change, Change::Begin(_));
+            let secret_digest = match &change {
+                Change::Advance(reported) => reported.secret_digest.clone(),
+                _ => Default::default(),
+            };
             let edited = edit_restore(&self.context, term, |stored, state| apply(stored, state, change)).await;
             edited.map_err(Status::unavailable)?;
             // CRASH: a checkpoint in an open cluster. Safe: no key is loaded before it is closed, and the next restore replaces it.
             if begins {
                 close_for_restore(&self.context, term).await?;
+            }
+            // After the edit, with which a standby takes its secret. Without a secret, its command would be locked out.
+            if let Some(root) = &request.root {
+                let copied = Box::pin(source_root::copy(&self.context, term, &secret_digest, root)).await;
+                copied.map_err(root_not_copied)?;
             }
         }
         let (checkpoint, is_unfinished) = self.context.replica.read(|state| {

@@ -27,6 +27,7 @@ use crate::capabilities::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
 use crate::cluster::hash_kv;
 use crate::cluster::members;
 use crate::context::{ProxyContext, alarms};
+use crate::{audit, restore_secret};
 
 mod defragment;
 mod downgrade;
@@ -52,8 +53,11 @@ impl Maintenance for MaintenanceService {
     type SnapshotStream = backup::SnapshotResponses;
 
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
+        let is_migration = restore_secret::is_from_migration(&self.context, request.metadata()).await?;
         match request.get_ref().action() {
+            AlarmAction::Get if is_migration => {}
             AlarmAction::Get => _ = self.caller(&request).await?,
+            AlarmAction::Activate | AlarmAction::Deactivate if is_migration => audit::request(request.get_ref()),
             AlarmAction::Activate | AlarmAction::Deactivate => _ = self.context.require_root(&request).await?,
         }
         let timeouts = self.context.timeouts(request.metadata());

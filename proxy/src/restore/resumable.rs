@@ -28,13 +28,13 @@ use tokio::time::sleep;
 use tonic::{Code, Status, Streaming};
 
 use super::region_queues::{self, RestoreBatch};
-use super::secret::SecretDigest;
 use super::{
     RestoreSession, WRITTEN, internal, loaded_keys, must_be_empty, must_be_unwritten, pre_split, skip_to, until_known,
     users, with_bump,
 };
 use crate::backup::timeouts;
 use crate::context::ProxyContext;
+use crate::restore_secret::SecretDigest;
 
 const SOURCE_BYTES_MAX: usize = 1_024;
 /// Two heartbeats, with which other proxies hear that the cluster is closed.
@@ -134,13 +134,19 @@ pub async fn load(
     request: LoadRestoreRequest,
 ) -> Result<(), Status> {
     let stored = bound(authorized(ask_placement(context, None).await?, &request.source, secret)?)?;
-    let adds_data =
-        request.metadata.is_some() || request.part.as_ref().is_some_and(|part| *part != RestorePart::default());
+    let adds_data = adds_data(&request);
     let progress = request.progress.unwrap_or_default();
     if adds_data || progress.revision > progress_of(&stored).revision {
         secret.must_match(&stored)?;
     }
     let (source, metadata, secret_digest) = (request.source, request.metadata, secret.0.clone());
+    // In a call of its own, so that no progress is recorded while the ports are open. A later command would not load that part again.
+    if request.root.is_some() && !secret_digest.is_empty() && has_risen(context) {
+        let caller =
+            RestoreCheckpoint { source: source.clone(), secret_digest: secret_digest.clone(), ..Default::default() };
+        let change = Some(Change::Advance(caller));
+        send(context, CheckpointRestoreRequest { change, with_metadata: false, root: request.root }).await?;
+    }
     let reported =
         RestoreCheckpoint { source, progress: Some(progress), metadata, secret_digest, ..RestoreCheckpoint::default() };
     let checkpoint = report_progress(context, reported).await?;
@@ -164,6 +170,11 @@ pub async fn load(
         Err(status) if status.message().contains(WATCHED) => Err(Status::unavailable(status.message())),
         delivered => delivered,
     }
+}
+
+/// Whether `request` has keys or metadata, which [`load`] accepts only with the secret.
+pub fn adds_data(request: &LoadRestoreRequest) -> bool {
+    request.metadata.is_some() || request.part.as_ref().is_some_and(|part| *part != RestorePart::default())
 }
 
 pub async fn compact(
@@ -275,7 +286,7 @@ pub async fn finish(
         return Ok(RestoreDone { revision, leases, users, has_auth, ..RestoreDone::default() });
     }
     let checkpoint = bound(authorized(stored, &source, secret)?)?;
-    // Anyone may promote a standby with what it has, because it then opens with the source's users.
+    // Root needs no secret to promote a standby with what it has, because it then opens with the source's users.
     if last.stored_metadata.is_none() || done.revision > progress_of(&checkpoint).revision {
         secret.must_match(&checkpoint)?;
     }
@@ -283,7 +294,7 @@ pub async fn finish(
         // Also before the loading ends, which cannot be undone.
         must_have_metadata(&checkpoint, digest)?;
     }
-    let checkpoint = end_loading(context, checkpoint, &done).await?;
+    let checkpoint = Box::pin(end_loading(context, checkpoint, &done)).await?;
     if let Some(digest) = &last.stored_metadata {
         let MetadataContent { part, leases_if_attached } = stored_metadata(context, &source, digest).await?;
         ttls = leases_if_attached.iter().map(|lease| (lease.id, lease.ttl)).collect();
@@ -333,7 +344,7 @@ fn must_have_metadata(checkpoint: &RestoreCheckpoint, digest: &[u8]) -> Result<(
 }
 
 async fn stored_metadata(context: &ProxyContext, source: &str, digest: &[u8]) -> Result<MetadataContent, Status> {
-    let stored = send(context, CheckpointRestoreRequest { change: None, with_metadata: true }).await?;
+    let stored = send(context, CheckpointRestoreRequest { with_metadata: true, ..Default::default() }).await?;
     let checkpoint = unfinished(stored, source)?;
     must_have_metadata(&checkpoint, digest)?;
     let content = checkpoint.metadata.and_then(|metadata| metadata.content);
@@ -506,7 +517,7 @@ fn unfinished(stored: CheckpointRestoreResponse, source: &str) -> Result<Restore
 }
 
 async fn ask_placement(context: &ProxyContext, change: Option<Change>) -> Result<CheckpointRestoreResponse, Status> {
-    send(context, CheckpointRestoreRequest { change, with_metadata: false }).await
+    send(context, CheckpointRestoreRequest { change, ..Default::default() }).await
 }
 
 async fn send(context: &ProxyContext, request: CheckpointRestoreRequest) -> Result<CheckpointRestoreResponse, Status> {

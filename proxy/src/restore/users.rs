@@ -1,14 +1,18 @@
 //! Gives a cluster that is being filled exactly the users and roles of its source.
 //!
-//! An earlier attempt may have left some. If all of them are the source's, the rest is added. Otherwise they are deleted first: they come from
-//! another moment of the source, or from a client of a server that had not heard yet that the cluster is closed.
+//! The cluster may have the source's root already, and an earlier attempt may have left more. If all of that is the source's, the rest is
+//! added. Otherwise it is deleted first: it comes from another moment of the source, or from a client of a server that had not heard yet
+//! that the cluster is closed. Root is corrected in place, so that authentication stays enabled.
 
 use std::collections::BTreeSet;
 
-use braid_auth::AuthStore;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use braid_auth::{AuthStore, ROOT};
 use braid_proto::cluster_version::Gate;
 use braid_proto::etcd::etcdserverpb::{
-    AuthDisableRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserDeleteRequest,
+    AuthDisableRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest,
+    AuthUserDeleteRequest,
 };
 use braid_proto::key::KeyRange;
 use braid_proto::pb::user_change::Change;
@@ -85,10 +89,25 @@ fn deletes(found: &AuthStore, wanted: &AuthStore) -> Vec<Change> {
     if facts(found).is_subset(&facts(wanted)) {
         return Vec::new();
     }
-    let disable = found.is_enabled().then_some(Change::Disable(AuthDisableRequest {}));
-    let users = found.user_names().into_iter().map(|name| Change::DeleteUser(AuthUserDeleteRequest { name }));
-    let roles = found.role_names().into_iter().map(|role| Change::DeleteRole(AuthRoleDeleteRequest { role }));
-    disable.into_iter().chain(users).chain(roles).collect()
+    // While authentication is enabled, root's option `no_password` cannot change, and the role root cannot be deleted.
+    let has_root_role = |auth_store: &AuthStore| auth_store.role_names().iter().any(|role| role == ROOT);
+    let stays_enabled = found.is_enabled() && wanted.is_enabled() && (has_root_role(wanted) || !has_root_role(found));
+    let no_password = found.user(ROOT).map(|root| root.no_password);
+    let kept_root = wanted.user(ROOT).filter(|root| stays_enabled && Some(root.no_password) == no_password);
+    let first = match kept_root {
+        Some(root) => Some(Change::ChangePassword(AuthUserChangePasswordRequest {
+            name: ROOT.to_owned(),
+            hashed_password: STANDARD.encode(&root.password),
+            ..AuthUserChangePasswordRequest::default()
+        })),
+        None => found.is_enabled().then_some(Change::Disable(AuthDisableRequest {})),
+    };
+    let is_deleted = |name: &String| kept_root.is_none() || name != ROOT;
+    let users = found.user_names().into_iter().filter(is_deleted);
+    let roles = found.role_names().into_iter().filter(is_deleted);
+    let users = users.map(|name| Change::DeleteUser(AuthUserDeleteRequest { name }));
+    let roles = roles.map(|role| Change::DeleteRole(AuthRoleDeleteRequest { role }));
+    first.into_iter().chain(users).chain(roles).collect()
 }
 
 /// The grant of a permission whose range of keys is empty. Old versions of etcd have accepted such grants and keep them; neither braid nor
@@ -127,7 +146,10 @@ mod tests {
 
     fn store_of(changes: &[Change]) -> AuthStore {
         let mut auth_store = AuthStore::default();
-        changes.iter().for_each(|change| _ = auth_store.apply(change.clone()).expect("it is valid"));
+        for change in changes {
+            let error = auth_store.apply(change.clone()).err();
+            assert!(error.is_none_or(|error| error.message == error::USER_EXISTS.message), "{change:?}");
+        }
         auth_store
     }
 
@@ -139,6 +161,7 @@ mod tests {
         for other in [source("BBBB", "a"), source("AAAA", "b")] {
             let all = [other.clone(), deletes(&store_of(&other), &wanted), changes.clone()].concat();
             assert_eq!(facts(&store_of(&all)), facts(&wanted));
+            assert!(!all.iter().any(|change| matches!(change, Change::Disable(_))), "no port opens");
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use braid_loadtest::process::ChildProcess;
 use braid_placement_client::PlacementClient;
 use braid_proto::admin::RESTORE_SECRET;
+use braid_proto::error::USER_EMPTY;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{
@@ -14,11 +15,13 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::restoration_client::RestorationClient;
+use braid_proto::pb::standby_report::Finding;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
     BeginRestoreRequest, ChangeUsersRequest, FinishRestoreRequest, GetRestoreRequest, ListRestoredRequest,
     LoadRestoreRequest, MetadataContent, ReadOthersRequest, ReadRestoredRequest, ReadVersionsRequest, RestoreEnd,
-    RestorePart, RestoreProgress, RestoredChange, RestoredLease, RestoredTxn, Standby, StandbyMetadata, UserChange,
+    RestorePart, RestoreProgress, RestoredChange, RestoredLease, RestoredTxn, Standby, StandbyMetadata, StandbyReport,
+    UserChange,
 };
 use etcd_client::{Client, Error, Txn, TxnOp, WatchOptions};
 use tokio::time::Instant;
@@ -161,7 +164,8 @@ async fn standby_is_promoted_from_what_it_has_stored_after_a_restart() {
     let content = Some(MetadataContent { part, ..MetadataContent::default() });
     let metadata = Some(StandbyMetadata { revision: 5, time: 1, digest: "d".into(), content });
     let progress = Some(RestoreProgress { revision: 5, sent: 5, keys: Some(1), ..RestoreProgress::default() });
-    let store = LoadRestoreRequest { source: SOURCE.to_owned(), part: None, progress: progress.clone(), metadata };
+    let store =
+        LoadRestoreRequest { source: SOURCE.to_owned(), part: None, progress: progress.clone(), metadata, root: None };
     restore.load_restore(store).await.expect("it is stored");
 
     cluster.process("dev").kill().expect("it can be killed");
@@ -255,7 +259,7 @@ fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
         let follow = texts(&["restore", &dest, "--follow", "--endpoints", &url]);
         let mut follow = ChildProcess::start(spec(Path::new(&standby.path("")), "follow", follow)).expect("it starts");
         wait_for("the standby to catch up", || {
-            let health = standby.admin_output(&["health"]).stdout;
+            let health = standby.admin_output(&[&user, "health"]).stdout;
             String::from_utf8_lossy(&health).contains(&format!("has revision {revision},")).then_some(())
         });
         follow.kill().expect("it can be killed");
@@ -267,16 +271,32 @@ fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
         let braid_proto::pb::RestoreCheckpoint { source, progress, .. } = last.checkpoint.expect("a standby");
         let part = Some(RestorePart { end: Some(RestoreEnd::default()), ..RestorePart::default() });
         let finish = FinishRestoreRequest { source: source.clone(), part, progress, ..Default::default() };
+        let login = AuthenticateRequest { name: "root".to_owned(), password: "new".to_owned() };
+        let token = AuthClient::connect(url.clone()).await.expect("a connection").authenticate(login).await;
+        let mut by_root = Request::new(futures::stream::iter([finish.clone()]));
+        by_root.metadata_mut().insert("token", token.expect("root exists").into_inner().token.parse().expect("ASCII"));
+        let (progress, finding) =
+            (RestoreProgress { is_loaded: true, ..Default::default() }, Finding::KeysMatch(false));
+        let end_loading = LoadRestoreRequest { source: source.clone(), progress: Some(progress), ..Default::default() };
+        let report = StandbyReport { source: source.clone(), recoveries: 0, finding: Some(finding) };
+        let without_login = [
+            restore.finish_restore(futures::stream::iter([finish])).await.err(),
+            restore.load_restore(end_loading).await.err(),
+            restore.report_standby(report).await.err(),
+        ];
+        for status in without_login {
+            assert!(status.as_ref().is_some_and(|it| it.message() == USER_EMPTY.message), "{status:?}");
+        }
         let rejected = [
             restore.list_restored(ListRestoredRequest { source: source.clone(), ..Default::default() }).await.err(),
             restore.load_restore(LoadRestoreRequest { source, ..load_lock() }).await.err(),
-            restore.finish_restore(futures::stream::iter([finish])).await.err(),
+            restore.finish_restore(by_root).await.err(),
         ];
         for status in rejected {
             assert!(status.as_ref().is_some_and(|it| it.message().contains("lacks the secret")), "{status:?}");
         }
     });
-    says(&mut command(&["restore", &dest, "--offline", "--endpoints", &url]));
+    says(&mut command(&["restore", &dest, "--offline", "--user=root:new", "--endpoints", &url]));
     assert_eq!(Etcdctl::of(&standby).lines(&["--user=root:new", "get", "key", "--print-value-only"]), ["new"]);
 }
 

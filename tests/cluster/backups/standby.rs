@@ -80,7 +80,7 @@ impl Sites {
             let last = client.get_restore(GetRestoreRequest {}).await.expect("a response").into_inner();
             let checkpoint = last.checkpoint.expect("it is a standby");
             let (source, progress) = (checkpoint.source, checkpoint.progress.map(change));
-            let request = LoadRestoreRequest { source, part: Some(part), progress, metadata: None };
+            let request = LoadRestoreRequest { source, part: Some(part), progress, ..Default::default() };
             client.load_restore(request).await.expect("it is taken");
         });
     }
@@ -307,7 +307,8 @@ fn standby_is_closed_without_backups_waits_for_a_late_file_and_is_promoted_witho
 
     fs::remove_dir_all(&sites.dest).expect("it is there");
     sites.must_refuse(&[], &["--offline"]);
-    let output = sites.promote(&["--offline"]);
+    sites.must_refuse(&["--offline"], &["requires authentication"]);
+    let output = sites.promote(&["--offline", ROOT]);
     assert!(output.contains("restored 2 keys, 1 lease and 1 user") && !output.contains("warning"), "{output}");
     assert!(new.error(&["get", "a"], b"").contains("user name is empty"));
     new.lines(&[ROOT, "put", "c", "1", "--lease", &lease]);

@@ -133,6 +133,56 @@ fn only_root_lets_stores_join_and_commands_use_the_peer_port() {
 }
 
 #[test]
+fn a_standby_of_a_cluster_with_users_is_guarded_like_its_source() {
+    let primary = TestCluster::dev(&[CHEAP]);
+    let mut standby = TestCluster::servers_of(1, &[CHEAP]);
+    let (source, dest) = (primary.endpoints[0].clone(), primary.path("backups"));
+    let (client, peer) = (standby.endpoints[0].clone(), standby.metrics_of("n1"));
+    add_root(&source);
+    for command in ["put key value", "user add ann:ann", "auth enable"] {
+        etcdctl(&source, command);
+    }
+    let back_up =
+        |user: &str| assert!(run(&["backup", "create", &dest, user, "--endpoints", &source]).status.success());
+    let catches_up = |standby: &TestCluster, user: &str| {
+        wait_for("the standby to catch up", || {
+            String::from_utf8_lossy(&standby.admin_output(&[user, "health"]).stdout)
+                .contains("has revision 2,")
+                .then_some(())
+        });
+    };
+    back_up(ROOT);
+    standby.spawn("follow", texts(&["restore", &dest, "--follow", "--endpoints", &client]));
+    catches_up(&standby, ROOT);
+
+    assert!(!is_open(&standby, &peer, &[]));
+    start_store(&mut standby, "stranger", &peer, &[]);
+    must_be_locked_out(&mut standby, "stranger");
+    for command in [&["credential"][..], &["region", "list"], &["scheduler", "pause", "hot"]] {
+        assert!(!standby.admin_output(command).status.success(), "{command:?}");
+    }
+    let add = Etcdctl::at(&client).error(&["member", "add", "n2", &format!("--peer-urls={}", free_url())], b"");
+    assert!(add.contains("user name is empty"), "{add}");
+    let promote = |flags: &[&str]| run(&[&["restore", &dest, "--offline", "--endpoints", &client], flags].concat());
+    assert!(!promote(&[]).status.success());
+
+    let flag = credential_flag(&standby, "credential");
+    start_store(&mut standby, "invited", &peer, &[&flag]);
+    wait_for("the store to join", || (store_names(&standby) == ["n1", "invited"]).then_some(()));
+
+    // The command that follows needs no login, so an outdated password does not stop it.
+    let changed = "--user=root:changed";
+    Etcdctl::at(&source).lines_with(&[ROOT, "user", "passwd", "root", "--interactive=false"], "changed");
+    restart_with(&mut standby, "follow", &["--user=root:outdated"]);
+    back_up(changed);
+    catches_up(&standby, changed);
+
+    assert!(run(&["restore", &dest, "--endpoints", &client]).status.success(), "the backups have the secret");
+    assert_eq!(Etcdctl::at(&client).lines(&[changed, "user", "list"]), ["ann", "root"]);
+    assert!(is_open(&standby, &peer, &[&flag]) && !is_open(&standby, &peer, &[]), "the credential stays");
+}
+
+#[test]
 fn servers_that_were_down_are_added_or_have_lost_their_directory_need_no_flag() {
     let mut cluster = TestCluster::servers(&[CHEAP]);
     let client = cluster.endpoints[0].clone();

@@ -29,7 +29,7 @@ mod branch;
 mod by_key;
 pub mod increments;
 mod lease_spans;
-mod load;
+pub mod load;
 pub mod parts;
 mod prefix;
 mod sampler;
@@ -64,7 +64,7 @@ pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
     // The directory of a standby's backups may be gone.
     let may_promote = source::is_destination(&args.backup) || !Path::new(&args.backup).exists();
     if args.keys().is_none() && args.branch.is_none() && may_promote {
-        let client = client.insert(Arc::new(args.connection.client()?));
+        let client = client.insert(args.filling_client()?);
         let last = load::last_restore(client).await;
         if last.is_err() {
             // A wrong backup is reported first, as it is without a cluster.
@@ -105,7 +105,7 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
     let keeps_history = !marks_compacted(args);
     // Otherwise a run that keeps history could resume one that has left it out.
     identity += &format!(", --mark-compacted={}", !keeps_history);
-    let client = client.map_or_else(|| args.connection.client().map(Arc::new), Ok)?;
+    let client = client.map_or_else(|| args.filling_client(), Ok)?;
     let target = RestoreTarget::new(client, identity, keeps_history);
     let Some(begun) = target.begin(true, None).await? else {
         say(RESTORED_ALREADY);

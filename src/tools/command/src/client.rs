@@ -11,18 +11,19 @@
 //! The user logs in at each endpoint that is used, so a login that hangs does not hold up the others.
 
 use std::error::Error;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use braid_common::peer_credential::CREDENTIAL_HEADER;
-use braid_proto::admin::DIAGNOSIS_LOGIN;
+use braid_proto::admin::{DIAGNOSIS_LOGIN, RESTORE_SECRET};
 use braid_proto::cluster_version::Release;
 use braid_proto::command_version::is_refusal;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::AuthenticateRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
-use braid_proto::frozen_text::{REGION_UNRESPONSIVE, USERS_UNKNOWN};
+use braid_proto::frozen_text::{ONLY_ROOT, REGION_UNRESPONSIVE, USERS_UNKNOWN};
 use braid_proto::url::{EndpointArg, Url};
 use braid_world::backoff::Backoff;
 use tokio::sync::Mutex;
@@ -119,6 +120,8 @@ struct EndpointState {
     is_auth_off: AtomicBool,
     /// Whether its version has to be checked before the next call.
     needs_check: AtomicBool,
+    /// See [`CommandClient::use_restore_secret`].
+    restore_secret: OnceLock<AsciiMetadataValue>,
 }
 
 /// One endpoint, for one call.
@@ -126,6 +129,7 @@ pub struct EndpointSession {
     pub channel: Channel,
     token: Option<Token>,
     peer_credential: Option<AsciiMetadataValue>,
+    restore_secret: Option<AsciiMetadataValue>,
     deadline: Option<Instant>,
 }
 
@@ -138,6 +142,9 @@ impl EndpointSession {
         }
         if let Some(credential) = &self.peer_credential {
             request.metadata_mut().insert(CREDENTIAL_HEADER, credential.clone());
+        }
+        if let Some(secret) = &self.restore_secret {
+            request.metadata_mut().insert(RESTORE_SECRET, secret.clone());
         }
         if let Some(deadline) = self.deadline {
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -162,6 +169,7 @@ impl CommandClient {
                 token: Mutex::default(),
                 is_auth_off: false.into(),
                 needs_check: false.into(),
+                restore_secret: OnceLock::new(),
             })
         };
         let servers = urls.into_iter().map(server).collect::<Result<_>>()?;
@@ -175,6 +183,17 @@ impl CommandClient {
         self
     }
 
+    /// Logs in only once a call is denied. A cluster that is being filled knows only root, with the password of its last backup, and the
+    /// command that fills it needs no login.
+    pub fn postpone_login(&self) {
+        self.servers.iter().for_each(|server| server.is_auth_off.store(true, Ordering::Relaxed));
+    }
+
+    /// Sends the secret of a migration with every call. It replaces the login for as long as the migration fills the cluster.
+    pub fn use_restore_secret(&self, secret: &AsciiMetadataValue) {
+        self.servers.iter().for_each(|server| _ = server.restore_secret.set(secret.clone()));
+    }
+
     /// For tests: a cluster without users behind a single channel.
     pub fn through(channel: Channel) -> Self {
         let servers = vec![EndpointState {
@@ -183,6 +202,7 @@ impl CommandClient {
             token: Mutex::default(),
             is_auth_off: false.into(),
             needs_check: false.into(),
+            restore_secret: OnceLock::new(),
         }];
         Self {
             servers,
@@ -380,6 +400,7 @@ impl EndpointState {
             channel: self.channel.clone(),
             token,
             peer_credential: user.peer_credential.clone(),
+            restore_secret: self.restore_secret.get().cloned(),
             deadline: None,
         };
         let Some((name, password)) = user.login.clone() else { return Ok(session(None)) };
@@ -394,6 +415,13 @@ impl EndpointState {
         let token = match AuthClient::new(self.channel.clone()).authenticate(login).await {
             Ok(response) => response.into_inner().token,
             Err(status) if status.message() == error::AUTH_NOT_ENABLED.message => {
+                self.is_auth_off.store(true, Ordering::Relaxed);
+                return Ok(session(None));
+            }
+            Err(status)
+                if self.restore_secret.get().is_some()
+                    && [error::AUTH_FAILED.message, ONLY_ROOT].contains(&status.message()) =>
+            {
                 self.is_auth_off.store(true, Ordering::Relaxed);
                 return Ok(session(None));
             }

@@ -52,7 +52,11 @@ fn new_side_gives_no_data_without_the_secret_and_a_take_over_keeps_the_users() {
     let (mut etcd, cluster, this) = sides();
     enable_users(&Etcdctl::at(&etcd.url));
     let running = follow_as_root(&this);
-    rejects_gets(&this.to, FILLED);
+    let is_closed_and_guarded = || {
+        rejects_gets(&this.to, NO_LOGIN);
+        assert!(Etcdctl::of(&cluster).error(&[ROOT, "--command-timeout=1s", "get", "a"], b"").contains(FILLED));
+    };
+    is_closed_and_guarded();
     let source = || this.source();
     let codes = call(&this.to, async |channel| {
         let mut client = RestorationClient::new(channel);
@@ -65,15 +69,28 @@ fn new_side_gives_no_data_without_the_secret_and_a_take_over_keeps_the_users() {
             client.finish_restore(stream::iter([finish])).await.err(),
         ]
     });
-    assert_eq!(codes.map(|status| status.map(|status| status.code())), [Some(Code::PermissionDenied); 3]);
+    let (denied, no_login) = (Some(Code::PermissionDenied), Some(braid_proto::error::USER_EMPTY.code));
+    assert_eq!(codes.map(|status| status.map(|status| status.code())), [denied, denied, no_login]);
     _ = running.interrupt().remaining_output();
     this.does(&["undo", ROOT]);
-    rejects_gets(&this.to, FILLED);
+    is_closed_and_guarded();
 
     etcd.process.kill().expect("it can be killed");
     this.does(&[TAKE_OVER[0], TAKE_OVER[1], ROOT]);
     rejects_gets(&this.to, NO_LOGIN);
     assert_eq!(Etcdctl::of(&cluster).lines(&[ANN, "get", "a"]), ["a", "1"]);
+}
+
+/// One login serves both sides, and the new side has the earlier password until `follow` has saved the users again.
+#[test]
+fn migration_continues_after_the_password_of_root_has_changed() {
+    let (etcd, cluster, this) = sides();
+    let old = Etcdctl::at(&etcd.url);
+    enable_users(&old);
+    _ = follow_as_root(&this).interrupt().remaining_output();
+    old.lines_with(&[ROOT, "user", "passwd", "root", "--interactive=false"], "changed");
+    this.does(&["cut-over", "--user=root:changed"]);
+    assert_eq!(Etcdctl::of(&cluster).lines(&["--user=root:changed", "get", "a"]), ["a", "1"]);
 }
 
 #[test]

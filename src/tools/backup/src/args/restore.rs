@@ -1,5 +1,8 @@
 //! The flags of `braid restore`.
 
+use std::sync::Arc;
+
+use braid_command::client::CommandClient;
 use braid_command::key_text::{KeyArg, PrefixArg};
 use braid_proto::key::prefix_end;
 use braid_proto::url::Url;
@@ -110,6 +113,13 @@ impl RestoreArgs {
             (None, from, to) => Some((from.unwrap_or_default(), to.unwrap_or_default())),
             (Some(prefix), ..) => Some(prefix_range(prefix)),
         }
+    }
+
+    /// The client of a cluster that this command fills.
+    pub(crate) fn filling_client(&self) -> anyhow::Result<Arc<CommandClient>> {
+        let client = self.connection.client()?;
+        client.postpone_login();
+        Ok(Arc::new(client))
     }
 
     /// `--bump-revision` for a new cluster.

@@ -1,5 +1,7 @@
 //! The two clusters.
 
+use std::sync::OnceLock;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, EndpointSession};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -8,6 +10,7 @@ use braid_proto::pb::KeepHistoryRequest;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::url::EndpointArg;
 use tokio::sync::{Mutex, RwLock};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 
 use super::change_log::ChangeLog;
@@ -40,6 +43,8 @@ pub struct Sides {
     /// look like an expired one.
     pub leases: RwLock<()>,
     args: SidesArgs,
+    /// See [`Self::authorize`].
+    secret: OnceLock<AsciiMetadataValue>,
 }
 
 /// A cluster at one moment.
@@ -67,7 +72,7 @@ impl Sides {
             (new.user, new.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
         }
         let (old, new) = (old.etcd_client().context("--from")?, new.client().context("--to")?);
-        Ok(Self {
+        let sides = Self {
             old,
             new,
             behind: LagMetrics::begin(),
@@ -75,7 +80,19 @@ impl Sides {
             paused_watch: Mutex::default(),
             leases: RwLock::default(),
             args: args.clone(),
-        })
+            secret: OnceLock::new(),
+        };
+        // A migration of 0.6.0 has no secret. Once the new side has opened, it has all users.
+        let may_be_closed = |state: &&MoveState| state.opened == 0;
+        if let Some(secret) = state.filter(may_be_closed).and_then(|state| state.secret.as_ref()?.parse().ok()) {
+            sides.authorize(&secret);
+        }
+        Ok(sides)
+    }
+
+    /// Sends the migration's `secret` with all calls to the new side, which takes it for a login until it opens.
+    pub fn authorize(&self, secret: &AsciiMetadataValue) {
+        self.new.use_restore_secret(self.secret.get_or_init(|| secret.clone()));
     }
 
     /// Another connection to the old side, for work in parallel.
@@ -95,6 +112,9 @@ impl Sides {
         let others = others.filter(|target| !side.endpoints.contains(target));
         // An address that is not usable from here is like one that does not answer.
         ways.extend(others.filter_map(|target| open(target).ok()));
+        if let Some(secret) = self.secret.get() {
+            ways.iter().for_each(|way| way.use_restore_secret(secret));
+        }
         Ok(ways)
     }
 

@@ -128,7 +128,9 @@ pub async fn save_users(sides: &Sides, state_dir: &mut MigrationDir) -> Result<(
         // If it cannot be deleted, it only takes up space.
         _ = std::fs::remove_file(place);
     }
-    state_dir.save(users::SAVED, &users::part(changes, version))?;
+    let saved = users::part(changes, version);
+    state_dir.save(users::SAVED, &saved)?;
+    Import::of(state_dir.state()?)?.copy_root(&sides.new, &saved.users).await.context(NEW)?;
     state_dir.set_state(MoveState { saved_users: version, has_required_login: false, ..state_dir.state()?.clone() })
 }
 
@@ -168,6 +170,8 @@ pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
         state_dir.is_at(MigrationStage::Following)?;
     }
     import.progress(&sides.new).await.context(NEW)?;
+    sides.authorize(import.secret());
+    import.copy_root(&sides.new, &state_dir.load(users::SAVED)?.users).await.context(NEW)?;
     // Another fence would keep the new side closed at the end of a cut-over.
     fence::must_be_alone(&sides.new, state.id).await.context(NEW)?;
     if let Some(why) = lockout::leak(sides, &state).await? {

@@ -1,6 +1,6 @@
 //! Fills the new side with the calls of a restore. That closes the cluster, like a standby, until [`Import::finish`].
 //!
-//! The cluster has no users until then, but it has the old side's keys. So it accepts these calls only with the migration's secret.
+//! Until then the cluster has the old side's keys, and of its users only root. It accepts these calls only with the migration's secret.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, EndpointSession};
@@ -10,6 +10,7 @@ use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{
     BeginRestoreRequest, CompactRestoreRequest, FinishRestoreRequest, GetRestoreRequest, GetRestoreResponse,
     LoadRestoreRequest, ReadRestoredRequest, RestorePart, RestoreProgress, RestoredLease, ShowRestoredRequest,
+    UserChange,
 };
 use futures::stream;
 use prost::Message as _;
@@ -18,6 +19,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::state_dir::MoveState;
+use crate::restore::load::source_root;
 
 /// Approximate bytes of leases and their keys per message.
 const LEASE_BYTES: usize = 4 << 20;
@@ -75,6 +77,20 @@ impl Import {
         Ok(())
     }
 
+    pub fn secret(&self) -> &AsciiMetadataValue {
+        &self.secret
+    }
+
+    /// Has the new side copy root from `users`, and enable authentication if they do. Idempotent.
+    pub async fn copy_root(&self, new: &CommandClient, users: &[UserChange]) -> Result<()> {
+        let root = Some(source_root(users, 0));
+        let request = LoadRestoreRequest { source: self.source.clone(), root, ..Default::default() };
+        let copied = new.call_with_retry(async |session| {
+            service(&session).load_restore(self.request(&session, request.clone())).await
+        });
+        copied.await.map(drop)
+    }
+
     /// The progress in the checkpoint. Fails unless the new side is still closed by this import, and has all that it has acknowledged.
     pub async fn progress(&self, new: &CommandClient) -> Result<RestoreProgress> {
         let GetRestoreResponse { checkpoint, is_unfinished, .. } = last_restore(new).await?;
@@ -96,7 +112,8 @@ impl Import {
     ) -> impl Future<Output = Result<(), Status>> + use<> {
         let sent = part.txns.last().map_or(loaded, |txn| txn.revision);
         let progress = Some(RestoreProgress { revision: loaded, sent, ..RestoreProgress::default() });
-        let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress, metadata: None };
+        let request =
+            LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress, ..Default::default() };
         let (mut service, request) = (service(session), self.request(session, request));
         async move { service.load_restore(request).await.map(drop) }
     }

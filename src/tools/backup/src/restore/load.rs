@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use braid_archive::order::key_of;
 use braid_command::client::{CommandClient, EndpointSession, reason};
 use braid_command::progress;
@@ -19,13 +21,15 @@ use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CompactRestoreRequest, FinishRestoreRequest, GetRestoreRequest,
     GetRestoreResponse, LoadRestoreRequest, MetadataContent, RestoreDone, RestoreEnd, RestorePart, RestoreProgress,
-    RestoredLease, Standby, StandbyMetadata, UsersAndSettings,
+    RestoredLease, SourceRoot, Standby, StandbyMetadata, UserChange, UsersAndSettings,
 };
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
+use prost::Message as _;
+use ring::digest::{SHA256, digest};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 use tonic::metadata::AsciiMetadataValue;
@@ -61,6 +65,8 @@ pub struct RestoreTarget {
     keeps_history: bool,
     /// See [`Self::use_secret`].
     secret: RefCell<Option<AsciiMetadataValue>>,
+    /// The source's user root, which is sent with every load.
+    pub root: RefCell<Option<SourceRoot>>,
     /// That of the progress which this command continues: see [`RestoreProgress::recoveries`].
     pub recoveries: Cell<u32>,
     /// What was loaded since the last compaction.
@@ -103,10 +109,21 @@ pub async fn last_restore(client: &CommandClient) -> Result<GetRestoreResponse> 
     Ok(client.call_with_retry(ask).await?.into_inner())
 }
 
+/// The user root among `users`, if those enable authentication. `time` is that of their backup.
+pub fn source_root(users: &[UserChange], time: i64) -> SourceRoot {
+    let changes = || users.iter().filter_map(|change| change.change.as_ref());
+    let has_auth = changes().any(|change| matches!(change, Change::Enable(_)));
+    let user = changes().find_map(|change| match change {
+        Change::AddUser(user) if has_auth && user.name == "root" => Some(user.clone()),
+        _ => None,
+    });
+    SourceRoot { user, time }
+}
+
 impl RestoreTarget {
     pub fn new(client: Arc<CommandClient>, source: String, keeps_history: bool) -> Self {
-        let (secret, recoveries, uncompacted_bytes, needs_history) = Default::default();
-        Self { client, source, keeps_history, secret, recoveries, uncompacted_bytes, needs_history }
+        let (secret, root, recoveries, uncompacted_bytes, needs_history) = Default::default();
+        Self { client, source, keeps_history, secret, root, recoveries, uncompacted_bytes, needs_history }
     }
 
     /// Sends `secret` with all further calls, unless it is empty. The cluster then keeps callers without it from listing its keys, and from
@@ -117,16 +134,24 @@ impl RestoreTarget {
         }
     }
 
-    /// If the backup's `users` have authentication enabled, uses the salted hash of root's password as the secret. Every kind of backup has
-    /// it, and a resumed restore finds it again. Call this before the restore begins.
+    pub fn has_secret(&self) -> bool {
+        self.secret.borrow().is_some()
+    }
+
+    /// If the backup's `users` have authentication enabled, has the cluster copy root, and uses the salted hash of root's password as the
+    /// secret. Every kind of backup has it, and a resumed restore finds it again. Call this before the restore begins.
     pub fn protect(&self, users: &UsersAndSettings) {
-        let changes = || users.users.iter().filter_map(|change| change.change.as_ref());
-        let has_auth = changes().any(|change| matches!(change, Change::Enable(_)));
-        let hash = changes().find_map(|change| match change {
-            Change::AddUser(user) if has_auth && user.name == "root" => Some(user.hashed_password.as_str()),
-            _ => None,
-        });
-        self.use_secret(hash.unwrap_or_default());
+        let root = source_root(&users.users, 0);
+        match root.user.as_ref().map(|user| user.hashed_password.as_str()) {
+            None => return,
+            // Root has only a certificate.
+            Some("") => {
+                let encoded: Vec<u8> = users.users.iter().flat_map(UserChange::encode_to_vec).collect();
+                self.use_secret(&STANDARD.encode(digest(&SHA256, &encoded)));
+            }
+            Some(hash) => self.use_secret(hash),
+        }
+        self.root.replace(Some(root));
     }
 
     pub fn request<T>(&self, session: &EndpointSession, message: T) -> Request<T> {
@@ -266,7 +291,8 @@ impl RestoreTarget {
     ) -> Result<()> {
         let has_history = !self.keeps_history && progress.revision > 0;
         let progress = Some(RestoreProgress { recoveries: self.recoveries.get(), ..progress });
-        let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress, metadata };
+        let root = self.root.borrow().clone();
+        let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress, metadata, root };
         let (mut full_since, mut backoff) = (None::<Instant>, SPACE_BACKOFF);
         loop {
             let may_wait = has_history && full_since.is_none_or(|since| since.elapsed() < RETRY_TIMEOUT);

@@ -65,7 +65,7 @@ pub async fn run(program: &dyn ProgramHooks, args: &RestoreArgs) -> Result<()> {
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     let lag = LagMetrics::begin();
     lag.serve_metrics(program, "standby", &args.listen_metrics_urls, &stop).await?;
-    let client = Arc::new(args.connection.client()?);
+    let client = args.filling_client()?;
     let follow = async {
         loop {
             let source = find_source(&client, args).await?;
@@ -181,7 +181,9 @@ async fn look_for_source(unknown: &RestoreTarget, args: &RestoreArgs) -> Result<
 
 pub(super) async fn report(target: &RestoreTarget, recoveries: u32, finding: Finding) -> Result<()> {
     let report = StandbyReport { source: target.source.clone(), recoveries, finding: Some(finding) };
-    let send = async |session: EndpointSession| service(&session).report_standby(session.request(report.clone())).await;
+    let send = async |session: EndpointSession| {
+        service(&session).report_standby(target.request(&session, report.clone())).await
+    };
     target.client.call_with_retry(send).await.map(drop)
 }
 
@@ -232,7 +234,7 @@ impl Follower<'_> {
                         }
                     }
                 },
-                // Only its promotion gives a standby users.
+                // A standby tells its checkpoint to anyone until its promotion.
                 Err(why) if has_run && why.is::<AuthDeniedError>() => match self.is_open().await {
                     true => return Ok(FollowEnd::Promoted),
                     false => Some(anyhow!(PROMOTING)),
@@ -278,6 +280,7 @@ impl Follower<'_> {
         // Before the listing, so that it has the backups which they name.
         let schedules = schedule::read(&source.destination, source.cluster).await?;
         let mut round = Round::begin(target, source, checkpoint, self.loaded_at.elapsed() >= LIST_ALL_AFTER).await?;
+        round.find_secret().await?;
         if round.is_all_listed {
             self.loaded_at = Instant::now();
         }

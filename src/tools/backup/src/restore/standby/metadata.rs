@@ -11,6 +11,7 @@ use ring::digest::{SHA256, digest};
 use super::{Round, progress_of};
 use crate::backup::metadata;
 use crate::backup::point_in_time::RestoredMetadata;
+use crate::restore::load::source_root;
 
 /// The stored ones, if they were read at the standby's revision. Otherwise it has stopped within a backup, and they are from near there.
 pub fn exact(checkpoint: &RestoreCheckpoint) -> Option<&StandbyMetadata> {
@@ -24,6 +25,18 @@ impl Round<'_> {
         self.checkpoint.metadata.as_ref().is_some_and(|stored| (stored.revision, stored.time) >= name.end().order())
     }
 
+    /// Reads the standby's secret from the newest backup, unless this command has it. Without the secret, calls need root's login.
+    pub(super) async fn find_secret(&mut self) -> Result<()> {
+        if self.checkpoint.secret_digest.is_empty() || self.target.has_secret() {
+            return Ok(());
+        }
+        let newest = self.newest()?;
+        if let Some(manifest) = self.manifest(newest).await? {
+            self.read_metadata(newest, &manifest, newest.revision).await?;
+        }
+        Ok(())
+    }
+
     /// Those that the backup `name` has for `revision`; `None` if it is broken.
     pub(super) async fn read_metadata(
         &mut self,
@@ -35,6 +48,9 @@ impl Round<'_> {
             None => bail!(self.replaced(name)),
             Some(Ok(file)) => {
                 self.target.use_secret(&file.standby_secret);
+                // A backup without the secret is older than the source's authentication, or than its upgrade.
+                let root = (!file.standby_secret.is_empty()).then(|| source_root(&file.users, name.time));
+                self.target.root.replace(root);
                 RestoredMetadata::within((name, manifest.clone(), file), revision).map(Some)
             }
             Some(Err(why)) => {

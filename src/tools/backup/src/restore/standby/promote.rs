@@ -216,6 +216,7 @@ impl Promotion<'_> {
         let mut round = Round::begin(self.target, &source, checkpoint, false).await?;
         let others = source.destination.find_of_others(self.cluster, round.newest()?.time).await?;
         round.must_be_latest_cluster(&others).map_err(|why| Shortfall(why.to_string()))?;
+        round.find_secret().await?;
         loop {
             if let Some(step) = round.plan(until).await? {
                 round.take(step, until).await?;

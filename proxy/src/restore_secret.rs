@@ -1,12 +1,18 @@
-//! The secret with which a command begins a restore. The cluster has no users while it is filled, so only the secret keeps others from
-//! reading it, or from opening it without its users. Placement stores the secret's hash.
+//! The secret with which a command fills a cluster whose source has users. Placement stores the secret's hash.
+//!
+//! Only the secret lets a caller read what is loaded, or open the cluster with other users. It also replaces the command's login, because
+//! the cluster has no user but root until it opens, and root's password changes with the source's.
 
 use braid_proto::admin::RESTORE_SECRET;
-use braid_proto::pb::RestoreCheckpoint;
+use braid_proto::pb::{CheckpointRestoreRequest, RestoreCheckpoint};
+use braid_store_client::deadline::Timeouts;
+use braid_store_client::read_revision::placement_unavailable;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
+
+use crate::context::ProxyContext;
 
 /// The hash is fast and not hidden, so the secret must be too long to guess.
 const SECRET_BYTES_MIN: usize = 16;
@@ -50,4 +56,24 @@ impl SecretDigest {
         }
         self.must_match(checkpoint)
     }
+}
+
+/// The checkpoint of the restore that fills the cluster, if that restore has a secret.
+pub async fn protected_restore(
+    context: &ProxyContext,
+    timeouts: Timeouts,
+) -> Result<Option<RestoreCheckpoint>, Status> {
+    let asked = context.placement.checkpoint_restore(CheckpointRestoreRequest::default(), timeouts.deadline).await;
+    let stored = asked.map_err(|error| placement_unavailable(error, timeouts))?;
+    Ok(stored.checkpoint.filter(|checkpoint| stored.is_unfinished && !checkpoint.secret_digest.is_empty()))
+}
+
+/// Whether a request has the secret of the migration that fills the cluster. That command also uses alarms and the member list.
+pub async fn is_from_migration(context: &ProxyContext, metadata: &MetadataMap) -> Result<bool, Status> {
+    let secret = SecretDigest::of(metadata)?;
+    if secret.0.is_empty() {
+        return Ok(false);
+    }
+    let restore = Box::pin(protected_restore(context, context.timeouts(metadata))).await?;
+    Ok(restore.is_some_and(|checkpoint| secret.must_protect(&checkpoint).is_ok()))
 }
