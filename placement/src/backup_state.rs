@@ -57,6 +57,11 @@ pub fn is_effective(hold: &HistoryHold, floor: i64, now_ms: u64) -> bool {
     !time_left(hold, now_ms).is_zero() && (hold.destination.is_none() || hold.revision >= floor - 1)
 }
 
+/// Whether a store has dropped the history of a destination's hold before the hold expired.
+pub fn has_ended_early(hold: &HistoryHold, floor: i64, now_ms: u64) -> bool {
+    !time_left(hold, now_ms).is_zero() && !is_effective(hold, floor, now_ms)
+}
+
 fn is_expected(hold: &HistoryHold) -> bool {
     hold.destination.as_ref().is_some_and(|destination| !destination.expected.is_empty())
 }

@@ -6,7 +6,10 @@
 //! ```
 //!
 //! Usage is the sum over the regions of the map, which do not overlap. So nothing counts twice after a leader change, a split or a merge.
-//! While a region of a prefix lacks a measurement, the usage may rise but does not fall.
+//! While a region lacks a measurement, its keys keep their last one. That can keep the usage from falling, but never raises it.
+//!
+//! Files also contain dead rows. So a prefix that reaches its limit is not blocked yet: the stores reclaim it first, and only measurements
+//! from after that decide. From twice the limit it is blocked at once, which bounds what a tenant can write meanwhile.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -16,7 +19,7 @@ use braid_planner::RegionMap;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::quota::State;
-use braid_proto::pb::{BlockedPrefixes, Quota, QuotaOrders, QuotaReport, QuotaUsage, RegionQuotaUsage};
+use braid_proto::pb::{BlockedPrefixes, EndedHolds, Quota, QuotaOrders, QuotaReport, QuotaUsage, RegionQuotaUsage};
 use braid_proto::quota::key_range;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -29,10 +32,21 @@ mod tests;
 const UNBLOCKED_PERCENT: u64 = 95;
 const NEARLY_FULL_PERCENT: u64 = 80;
 const OK_AGAIN_PERCENT: u64 = 75;
+/// From this percentage of its limit, a prefix is blocked without a reclamation.
+const AT_ONCE_PERCENT: u64 = 200;
 /// How long a new leader lets others keep what the previous one has told them. Stores report within seconds, even after an election.
 const PARTIAL_MAX: Duration = Duration::from_secs(15);
 /// Reports overtake each other by less. So long, the measurement of a region that is not in the map is kept.
 const REPORT_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// What decides whether a prefix is reclaimed before it is blocked.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClusterPhase {
+    /// `Gate::Since0_7` is closed: stores of 0.6.0 report no reclamation.
+    pub has_old_stores: bool,
+    /// A restore, a standby or a migration fills the cluster.
+    pub is_filling: bool,
+}
 
 #[derive(Debug)]
 pub struct QuotaTracker {
@@ -46,8 +60,16 @@ pub struct QuotaTracker {
     stores: BTreeMap<StoreId, u64>,
     /// The newest measurement of each region, and when it arrived.
     regions: BTreeMap<u64, (RegionQuotaUsage, Instant)>,
+    /// For each prefix, the measured parts of its keys at the last evaluation.
+    parts: BTreeMap<Bytes, Vec<MeasuredPart>>,
+    /// The holds that each store has last ended for a prefix.
+    ended_holds: BTreeMap<StoreId, EndedHolds>,
+    phase: ClusterPhase,
+    /// Set from a restore until its prefixes are reclaimed. A restore replays history, which leaves any amount of dead rows.
+    is_after_restore: bool,
     /// Indexes into `quotas`, so that heartbeats need not look at all of them.
     nearly_full: Vec<u32>,
+    at_limit: Vec<u32>,
     blocked: Vec<u32>,
     /// Whether [`Self::evaluate`] may find something new.
     is_dirty: bool,
@@ -55,6 +77,16 @@ pub struct QuotaTracker {
     evaluations: u64,
     /// Set until this leader has measurements of all prefixes.
     partial_until: Option<Instant>,
+}
+
+/// The keys that a prefix and a region have in common.
+#[derive(Clone, Debug)]
+struct MeasuredPart {
+    range: KeyRange,
+    bytes: u64,
+    history_bytes: u64,
+    /// Whether its store had reclaimed the prefix before the measurement.
+    is_reclaimed: bool,
 }
 
 impl QuotaTracker {
@@ -65,7 +97,12 @@ impl QuotaTracker {
             prefixes_version: 0,
             stores: BTreeMap::new(),
             regions: BTreeMap::new(),
+            parts: BTreeMap::new(),
+            ended_holds: BTreeMap::new(),
+            phase: ClusterPhase::default(),
+            is_after_restore: false,
             nearly_full: Vec::new(),
+            at_limit: Vec::new(),
             blocked: Vec::new(),
             is_dirty: false,
             evaluations: 0,
@@ -84,11 +121,14 @@ impl QuotaTracker {
     }
 
     /// Follows the stored `limits`, and decides on the measurements so far.
-    pub fn update(&mut self, limits: &BTreeMap<Bytes, u64>, map: &RegionMap, now: Instant) {
+    pub fn update(&mut self, limits: &BTreeMap<Bytes, u64>, map: &RegionMap, phase: ClusterPhase, now: Instant) {
+        self.phase = phase;
         self.sync(limits);
         if std::mem::take(&mut self.is_dirty) {
             self.evaluate(map, now);
         }
+        let is_settled = !self.is_dirty && self.at_limit.is_empty();
+        self.is_after_restore = phase.is_filling || self.is_after_restore && !is_settled;
         self.partial_until.take_if(|until| !self.is_dirty || *until <= now);
     }
 
@@ -100,6 +140,7 @@ impl QuotaTracker {
             self.add_usage(usage, now);
         }
         self.stores.insert(store, usage_checksum);
+        self.ended_holds.extend(report.ended_holds.map(|ended| (store, ended)));
         let prefixes_version = if self.has_limits { self.prefixes_version } else { report.prefixes_version };
         let prefixes = match prefixes_version == report.prefixes_version {
             true => Vec::new(),
@@ -109,7 +150,14 @@ impl QuotaTracker {
         let blocked =
             self.blocked.iter().copied().filter(|index| self.quotas[*index as usize].limit_bytes > 0).collect();
         let (nearly_full, is_partial) = (self.nearly_full.clone(), self.partial_until.is_some());
-        QuotaOrders { prefixes_version, prefixes, usage_checksum, nearly_full, blocked, is_partial }
+        let at_limit = self.at_limit.clone();
+        QuotaOrders { prefixes_version, prefixes, usage_checksum, nearly_full, at_limit, blocked, is_partial }
+    }
+
+    /// The blocked prefix for which a store has ended the hold at `revision`, if any.
+    pub fn prefix_that_ended_hold(&self, revision: i64) -> Option<&Bytes> {
+        let mut ended = self.ended_holds.values();
+        ended.find(|ended| (ended.floor_before - 1..ended.floor - 1).contains(&revision)).map(|ended| &ended.prefix)
     }
 
     /// What proxies are told; `None`: nothing is blocked.
@@ -134,6 +182,7 @@ impl QuotaTracker {
             self.regions.clear();
             self.stores.values_mut().for_each(|checksum| *checksum = 0);
         }
+        self.parts.retain(|prefix, _| limits.contains_key(prefix));
         let before = std::mem::take(&mut self.quotas);
         let continued = |(prefix, limit_bytes): (Bytes, u64)| {
             let known = before.binary_search_by(|quota| quota.prefix.cmp(&prefix)).ok().map(|at| before[at].clone());
@@ -166,51 +215,87 @@ impl QuotaTracker {
     fn evaluate(&mut self, map: &RegionMap, now: Instant) {
         self.evaluations += 1;
         self.regions.retain(|id, (_, at)| map.get(RegionId(*id)).is_some() || now < *at + REPORT_DELAY_MAX);
-        (self.nearly_full, self.blocked) = (Vec::new(), Vec::new());
+        (self.nearly_full, self.at_limit, self.blocked) = (Vec::new(), Vec::new(), Vec::new());
         for index in 0..self.quotas.len() {
-            let (bytes, is_complete) = self.sum(index, map);
-            self.is_dirty |= !is_complete;
+            let (mut parts, gaps) = self.measured_parts(index, map);
+            self.is_dirty |= !gaps.is_empty();
             let quota = &mut self.quotas[index];
-            quota.used_bytes = if is_complete { bytes } else { bytes.max(quota.used_bytes) };
-            let state = next_state(quota, is_complete);
+            let (measured, reclaimed) = (sum(&parts, |part| part.bytes), sum(&parts, MeasuredPart::reclaimed_bytes));
+            let earlier = self.parts.remove(&quota.prefix).unwrap_or_default();
+            parts.extend(earlier.into_iter().filter(|part| overlaps_any(&gaps, &part.range)));
+            // After a split, an earlier part also covers keys that have a measurement of their own.
+            quota.used_bytes = measured.max(quota.used_bytes.min(sum(&parts, |part| part.bytes)));
+            quota.history_bytes = sum(&parts, |part| part.history_bytes).min(quota.used_bytes);
+            self.parts.insert(quota.prefix.clone(), parts);
+
+            let is_far_over = reaches(quota, AT_ONCE_PERCENT) && !self.is_after_restore;
+            let is_over = is_far_over || reclaimed >= quota.limit_bytes || self.phase.has_old_stores;
+            let state = next_state(quota, is_over, gaps.is_empty());
             quota.set_state(state);
             match state {
-                State::NearlyFull => self.nearly_full.push(index as u32),
                 State::Blocked => self.blocked.push(index as u32),
+                _ if reaches(quota, 100) => self.at_limit.push(index as u32),
+                State::NearlyFull => self.nearly_full.push(index as u32),
                 State::Unknown | State::Ok => {}
             }
         }
     }
 
-    /// The measured bytes of a prefix, and whether those cover all its keys.
-    fn sum(&self, index: usize, map: &RegionMap) -> (u64, bool) {
-        let range = key_range(&self.quotas[index].prefix);
-        let (mut sum, mut covered) = (0_u64, range.start.clone());
-        for view in map.overlapping(&range) {
+    /// The parts of a prefix that have a current measurement, and the sorted ranges that lack one.
+    fn measured_parts(&self, index: usize, map: &RegionMap) -> (Vec<MeasuredPart>, Vec<KeyRange>) {
+        let whole = key_range(&self.quotas[index].prefix);
+        let (mut parts, mut gaps, mut covered) = (Vec::new(), Vec::new(), whole.start.clone());
+        for view in map.overlapping(&whole) {
             let region = &view.reported.region;
-            let usage =
-                self.regions.get(&region.id).filter(|(usage, _)| usage.version == region.region_epoch().version);
-            let measured =
-                usage.and_then(|(usage, _)| usage.bytes.get(index.checked_sub(usage.first as usize)?).copied());
-            let Some(bytes) = measured else { continue };
-            sum = sum.saturating_add(bytes);
-            let KeyRange { start, end } = range.intersect(&region.range());
-            if start == covered {
-                covered = end;
+            let Some((usage, _)) = self.regions.get(&region.id) else { continue };
+            let at = index.checked_sub(usage.first as usize).filter(|at| *at < usage.bytes.len());
+            let Some(at) = at.filter(|_| usage.version == region.region_epoch().version) else { continue };
+            let range = whole.intersect(&region.range());
+            if covered < range.start {
+                gaps.push(KeyRange { start: covered, end: range.start.clone() });
             }
+            covered = range.end.clone();
+            parts.push(MeasuredPart {
+                range,
+                bytes: usage.bytes[at],
+                history_bytes: usage.history_bytes.get(at).copied().unwrap_or(0),
+                is_reclaimed: usage.reclaimed.binary_search(&(index as u32)).is_ok(),
+            });
         }
-        (sum, covered == range.end)
+        if covered != whole.end {
+            gaps.push(KeyRange { start: covered, end: whole.end });
+        }
+        (parts, gaps)
     }
 }
 
-fn next_state(quota: &Quota, is_complete: bool) -> State {
-    let reaches = |percent: u64| quota.used_bytes.saturating_mul(100) >= quota.limit_bytes.saturating_mul(percent);
+impl MeasuredPart {
+    fn reclaimed_bytes(&self) -> u64 {
+        if self.is_reclaimed { self.bytes } else { 0 }
+    }
+}
+
+fn sum(parts: &[MeasuredPart], bytes: impl Fn(&MeasuredPart) -> u64) -> u64 {
+    parts.iter().map(bytes).fold(0, u64::saturating_add)
+}
+
+/// `sorted` are disjoint, and no range is without an end.
+fn overlaps_any(sorted: &[KeyRange], range: &KeyRange) -> bool {
+    sorted.get(sorted.partition_point(|other| other.end <= range.start)).is_some_and(|next| next.start < range.end)
+}
+
+fn reaches(quota: &Quota, percent: u64) -> bool {
+    quota.used_bytes.saturating_mul(100) >= quota.limit_bytes.saturating_mul(percent)
+}
+
+/// `is_over`: a usage at the limit is not just due to dead rows.
+fn next_state(quota: &Quota, is_over: bool, is_complete: bool) -> State {
     match quota.state() {
-        _ if reaches(100) => State::Blocked,
+        _ if is_over && reaches(quota, 100) => State::Blocked,
         State::Unknown if !is_complete => State::Unknown,
-        State::Blocked if reaches(UNBLOCKED_PERCENT) => State::Blocked,
-        _ if reaches(NEARLY_FULL_PERCENT) => State::NearlyFull,
-        State::Blocked | State::NearlyFull if reaches(OK_AGAIN_PERCENT) => State::NearlyFull,
+        State::Blocked if reaches(quota, UNBLOCKED_PERCENT) => State::Blocked,
+        _ if reaches(quota, NEARLY_FULL_PERCENT) => State::NearlyFull,
+        State::Blocked | State::NearlyFull if reaches(quota, OK_AGAIN_PERCENT) => State::NearlyFull,
         _ => State::Ok,
     }
 }

@@ -1,18 +1,22 @@
-//! Keeps the leader's quotas up to date, and publishes them as metrics and events.
+//! Keeps the leader's quotas up to date, and publishes them as metrics and events, together with the holds on history that stores have ended.
 
 use std::collections::BTreeMap;
 
+use braid_proto::cluster_version::Gate;
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::quota::State;
-use braid_proto::pb::{ClusterEvent, Quota};
+use braid_proto::pb::{ClusterEvent, HistoryHold, Quota};
 use braid_proto::quota::escape;
+use braid_world::world;
 use bytes::Bytes;
 use metrics::gauge;
 use tokio::time::Instant;
 
+use crate::backup_state;
 use crate::context::{LeaderCache, PlacementContext};
 use crate::event_log::{ClusterEventLog, event};
+use crate::quotas::ClusterPhase;
 
 /// What was published in this term. The recorder cannot delete series, so they are set to 0 when a quota or the term ends.
 #[derive(Default)]
@@ -24,7 +28,28 @@ pub struct QuotaMonitor {
 /// Brings the leader's quotas up to date.
 pub fn update(context: &PlacementContext, leader_cache: &mut LeaderCache) {
     let LeaderCache { quotas, dispatch, .. } = leader_cache;
-    context.replica.read(|state| quotas.update(state.quotas(), dispatch.planner().map(), Instant::now()));
+    context.replica.read(|state| {
+        let has_old_stores = !state.cluster_version().allows(Gate::Since0_7);
+        let phase = ClusterPhase { has_old_stores, is_filling: state.closed_by().restore };
+        quotas.update(state.quotas(), dispatch.planner().map(), phase, Instant::now());
+    });
+}
+
+/// One sentence for each backup destination whose hold a store has ended early, with the reason.
+pub fn ended_holds(context: &PlacementContext, leader_cache: &LeaderCache) -> Vec<String> {
+    let (floor, now_ms) = (leader_cache.history_floor, world::unix_ms());
+    let describe = |hold: &HistoryHold| {
+        let destination = hold.destination.as_ref().filter(|_| backup_state::has_ended_early(hold, floor, now_ms))?;
+        let why = match leader_cache.quotas.prefix_that_ended_hold(hold.revision) {
+            Some(prefix) => format!("to free the prefix \"{}\", which its quota blocked", escape(prefix)),
+            None => "for lack of space, for a physical compaction, or in a recovery".to_owned(),
+        };
+        Some(format!(
+            "the next backup in {:?} is full, because the history that it held from revision {} on was dropped {why}",
+            destination.name, hold.revision
+        ))
+    };
+    context.replica.read(|state| state.holds().iter().filter_map(describe).collect())
 }
 
 /// The leader's quotas, each with the id under which metrics have it.
@@ -40,6 +65,7 @@ impl QuotaMonitor {
     pub fn tick(&mut self, context: &PlacementContext, term: Term) {
         let mut leader_cache = context.leader_cache(term);
         update(context, &mut leader_cache);
+        record_ended_holds(&context.event_log, term, ended_holds(context, &leader_cache));
         let evaluations = leader_cache.quotas.evaluations();
         if std::mem::replace(&mut self.evaluations, evaluations) == evaluations {
             return;
@@ -79,6 +105,17 @@ fn set_gauges(id: &str, quota: &Quota) {
     gauge!("braid_quota_used_bytes", "quota" => id.clone()).set(quota.used_bytes as f64);
     gauge!("braid_quota_limit_bytes", "quota" => id.clone()).set(quota.limit_bytes as f64);
     gauge!("braid_quota_blocked", "quota" => id).set(f64::from(u8::from(quota.state() == State::Blocked)));
+}
+
+/// Records each of `texts` once, whichever leader notices it.
+fn record_ended_holds(event_log: &ClusterEventLog, term: Term, texts: Vec<String>) {
+    for text in texts {
+        // The log cuts long texts off.
+        if !event_log.of_kind(Kind::Backup).iter().any(|known| text.starts_with(&known.text)) {
+            tracing::warn!("{text}");
+            event_log.record(ClusterEvent { is_warning: true, ..event(term, Kind::Backup) }, || text);
+        }
+    }
 }
 
 /// Records the new states, unless an earlier leader has. A prefix that has always been well below its quota has no event.

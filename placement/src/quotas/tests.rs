@@ -11,6 +11,9 @@ struct Leader {
     tracker: QuotaTracker,
     planner: Planner,
     limits: BTreeMap<Bytes, u64>,
+    phase: ClusterPhase,
+    /// Whether the stores have reclaimed the prefix before they measure it.
+    is_reclaimed: bool,
     now: Instant,
 }
 
@@ -18,7 +21,8 @@ impl Leader {
     /// Regions 1 and 2 meet within the prefix. Each is led by the store with its id.
     fn new() -> Self {
         let (now, planner) = (Instant::now(), Planner::new(PlannerConfig::default(), Vec::new()).unwrap());
-        let mut leader = Self { tracker: QuotaTracker::new(now), planner, limits: BTreeMap::new(), now };
+        let (tracker, limits, phase) = (QuotaTracker::new(now), BTreeMap::new(), ClusterPhase::default());
+        let mut leader = Self { tracker, planner, limits, phase, is_reclaimed: true, now };
         leader.lead(1, (1, 1), 1, "/a".."/b/m");
         leader.lead(2, (1, 1), 2, "/b/m".."/c");
         leader.set_limit(100);
@@ -40,14 +44,16 @@ impl Leader {
 
     fn measure(&mut self, region_id: u64, (version, term): (u64, u64), bytes: u64) -> (u64, State) {
         let prefixes_version = self.tracker.prefixes_version;
-        let regions = vec![RegionQuotaUsage { region_id, version, term, first: 0, bytes: vec![bytes] }];
+        let (history_bytes, reclaimed) = (vec![bytes / 10], Vec::from_iter(self.is_reclaimed.then_some(0)));
+        let regions =
+            vec![RegionQuotaUsage { region_id, version, term, first: 0, bytes: vec![bytes], history_bytes, reclaimed }];
         let usage = Some(QuotaUsage { prefixes_version, checksum: bytes, regions });
-        self.tracker.on_store_report(StoreId(1), QuotaReport { prefixes_version, usage }, self.now);
+        self.tracker.on_store_report(StoreId(1), QuotaReport { prefixes_version, usage, ended_holds: None }, self.now);
         self.update()
     }
 
     fn update(&mut self) -> (u64, State) {
-        self.tracker.update(&self.limits, self.planner.map(), self.now);
+        self.tracker.update(&self.limits, self.planner.map(), self.phase, self.now);
         let quota = self.tracker.quotas().last().expect("a quota");
         (quota.used_bytes, quota.state())
     }
@@ -63,6 +69,46 @@ fn states_end_lower_than_they_begin_unless_the_limit_changes() {
     assert_eq!(leader.set_limit(101), (100, nearly_full));
     leader.measure(2, (1, 1), 0);
     assert_eq!(leader.set_limit(0), (0, blocked));
+}
+
+#[test]
+fn a_prefix_is_blocked_only_by_reclaimed_measurements_or_from_twice_its_limit() {
+    let mut leader = Leader::new();
+    leader.is_reclaimed = false;
+    leader.measure(1, (1, 1), 50);
+    assert_eq!(leader.measure(2, (1, 1), 149), (199, State::NearlyFull));
+    assert_eq!((&leader.tracker.at_limit[..], leader.tracker.quotas()[0].history_bytes), (&[0][..], 19));
+    leader.is_reclaimed = true;
+    assert_eq!(leader.measure(1, (1, 1), 50), (199, State::NearlyFull), "the other store has not finished");
+    assert_eq!(leader.measure(2, (1, 1), 30), (80, State::NearlyFull));
+    assert!(leader.tracker.at_limit.is_empty());
+    leader.is_reclaimed = false;
+    assert_eq!(leader.measure(2, (1, 1), 150), (200, State::Blocked));
+
+    let mut leader = Leader::new();
+    (leader.is_reclaimed, leader.phase.has_old_stores) = (false, true);
+    assert_eq!(leader.measure(1, (1, 1), 100).1, State::Blocked, "such stores report no reclamation");
+}
+
+#[test]
+fn history_that_a_restore_has_replayed_blocks_nothing() {
+    let mut leader = Leader::new();
+    (leader.is_reclaimed, leader.phase.is_filling) = (false, true);
+    leader.update();
+    leader.phase.is_filling = false;
+    leader.measure(1, (1, 1), 0);
+    assert_eq!(leader.measure(2, (1, 1), 900).1, State::NearlyFull);
+    assert_eq!(leader.measure(2, (1, 1), 40).1, State::Ok);
+    assert_eq!(leader.measure(2, (1, 1), 900).1, State::Blocked, "clients have written that");
+}
+
+#[test]
+fn a_region_without_a_measurement_keeps_only_its_own_part_of_the_usage() {
+    let mut leader = Leader::new();
+    leader.measure(1, (1, 1), 10);
+    assert_eq!(leader.measure(2, (1, 1), 100), (110, State::Blocked));
+    leader.lead(1, (2, 1), 1, "/b/".."/b/m");
+    assert_eq!(leader.measure(2, (1, 1), 5), (15, State::Ok));
 }
 
 #[test]
@@ -102,7 +148,7 @@ fn a_new_leader_is_partial_until_it_has_all_measurements_but_not_for_long() {
     leader.update();
     assert_eq!(leader.tracker.blocked_prefixes(), None);
 
-    let report = QuotaReport { prefixes_version: 7, usage: None };
+    let report = QuotaReport { prefixes_version: 7, ..QuotaReport::default() };
     let orders = QuotaTracker::new(leader.now).on_store_report(StoreId(1), report, leader.now);
     assert_eq!((orders.prefixes_version, orders.is_partial), (7, true), "it has not read the limits yet");
 }
@@ -119,9 +165,10 @@ fn idle_heartbeats_with_a_thousand_quotas_are_small_and_cause_no_evaluation() {
     };
     let QuotaOrders { prefixes_version, prefixes, .. } = beat(QuotaReport::default()).0;
     assert!(prefixes.len() == 1_000 && prefixes.is_sorted());
-    let regions = vec![RegionQuotaUsage { region_id: 1, version: 1, term: 1, first: 0, bytes: vec![1; 1_000] }];
+    let regions =
+        vec![RegionQuotaUsage { region_id: 1, version: 1, term: 1, bytes: vec![1; 1_000], ..Default::default() }];
     let usage = Some(QuotaUsage { prefixes_version, checksum: 9, regions });
-    let evaluations = beat(QuotaReport { prefixes_version, usage }).1;
+    let evaluations = beat(QuotaReport { prefixes_version, usage, ended_holds: None }).1;
     let idle = QuotaOrders { prefixes_version, usage_checksum: 9, ..QuotaOrders::default() };
-    assert_eq!(beat(QuotaReport { prefixes_version, usage: None }), (idle, evaluations, None));
+    assert_eq!(beat(QuotaReport { prefixes_version, ..QuotaReport::default() }), (idle, evaluations, None));
 }

@@ -10,18 +10,20 @@
 //!
 //! The delay in step 2 is for open watches: if a region has just lost its leader, they have not received its latest events yet, and etcd
 //! takes nothing away from an open watch. Placement's holds make the delay longer. Both are ignored for a compaction whose disk space
-//! somebody waits for, and in a full store. A hold for a backup that is not running is ignored as soon as space is short, or a prefix
-//! near its quota has much history.
+//! somebody waits for, and in a full store. A hold for a backup that is not running is ignored as soon as space is short, or if it
+//! keeps a prefix blocked by its quota.
 //!
 //! RocksDB's own compactions run between two rewrites, where the thread also rests longer than it worked. All stores hear of a boundary in
 //! the same second, so each waits for a different time before it begins: a write needs only a majority of the replicas, and is not delayed
 //! if one of them is busy.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use braid_common::task_monitor::TaskMonitor;
 use braid_proto::election_timing::ElectionTiming;
 use braid_proto::pb::{HeldRevisions, Shortage};
 use braid_rows::DB;
@@ -29,7 +31,9 @@ use braid_world::world;
 use parking_lot::{Condvar, Mutex};
 use tokio::time::Instant;
 
-use crate::disk::reclaim::{FullPrefix, ReclaimDemand, ReclaimError, Reclaimer, SpacePressure};
+use crate::disk::reclaim::{
+    FullPrefix, PrefixProgress, ReachableFloor, ReclaimDemand, ReclaimError, Reclaimer, SpacePressure,
+};
 use crate::engine::CompactionBoundary;
 use crate::regions::RegionRegistry;
 
@@ -87,6 +91,15 @@ struct CompactionInner {
     grace: Duration,
     /// Called when a pass over the history has ended.
     done: Box<dyn Fn() + Send + Sync>,
+    monitors: CompactionMonitors,
+}
+
+/// One monitor for each step that can fail, so that the success of one step does not hide the failures of another.
+struct CompactionMonitors {
+    end_history: TaskMonitor,
+    raise_boundary: TaskMonitor,
+    find_work: TaskMonitor,
+    rewrite: TaskMonitor,
 }
 
 #[derive(Default)]
@@ -95,6 +108,7 @@ struct CompactionState {
     held: HeldRevisions,
     /// Set until the thread has taken them.
     full_prefixes: Option<Vec<FullPrefix>>,
+    prefix_progress: PrefixProgress,
     notifications: u64,
     stopped: bool,
 }
@@ -133,6 +147,12 @@ impl CompactionWorker {
             delay,
             grace,
             done,
+            monitors: CompactionMonitors {
+                end_history: TaskMonitor::new("store the compaction that a loss of writes requires"),
+                raise_boundary: TaskMonitor::new("store the compacted revision"),
+                find_work: TaskMonitor::new("look for compacted history in the database"),
+                rewrite: TaskMonitor::new("drop compacted history from the database"),
+            },
         });
         let worker = Arc::clone(&inner);
         if world::is_simulated() {
@@ -161,15 +181,14 @@ impl CompactionWorker {
         self.inner.changed.notify_one();
     }
 
-    /// Stops serving the history below the compacted revision `revision` before it returns, whatever holds that history.
-    ///
-    /// # Errors
-    /// The new floor cannot be stored.
-    pub fn end_history_below(&self, revision: i64) -> Result<(), String> {
+    /// Stops serving the history below the compacted revision `revision` before it returns, whatever holds that history. Returns false if
+    /// the new floor cannot be stored; the caller then has to try again.
+    #[must_use]
+    pub fn end_history_below(&self, revision: i64) -> bool {
         if self.inner.boundary.raise_value(revision) {
             metrics::gauge!("braid_store_compaction_boundary").set(revision as f64);
         }
-        self.inner.boundary.raise_floor(revision).map_err(|damage| damage.0)
+        self.inner.checked(&self.inner.monitors.end_history, self.inner.boundary.raise_floor(revision)).is_some()
     }
 
     /// Replaces the holds. Call it before [`Self::notify`] with the same response.
@@ -180,6 +199,11 @@ impl CompactionWorker {
     /// Replaces the prefixes that are near or above their quotas.
     pub fn set_full_prefixes(&self, prefixes: Vec<FullPrefix>) {
         self.inner.state.lock().full_prefixes = Some(prefixes);
+    }
+
+    /// What has become of the prefixes from [`Self::set_full_prefixes`].
+    pub fn prefix_progress(&self) -> PrefixProgress {
+        self.inner.state.lock().prefix_progress.clone()
     }
 
     /// The boundary below which all history has been dropped; 0: none.
@@ -210,15 +234,14 @@ impl CompactionInner {
         let (mut notifications, mut resume) = (0, None);
         while self.wait(&mut notifications, resume) {
             // Also during a rest or after a failure, because that may be what frees space.
-            let need = self.raise_boundary(&mut progress).inspect_err(failed);
-            if need.is_err() {
+            let need = self.checked(&self.monitors.raise_boundary, self.raise_boundary(&mut progress));
+            if need.is_none() {
                 self.pause(RETRY);
             }
-            if let Ok(need) = need
+            if let Some(need) = need
                 && resume.is_none_or(|resume| resume <= Instant::now())
             {
-                let rest = self.reclaim_step(&mut progress, need).inspect_err(failed).unwrap_or(Some(RETRY));
-                resume = rest.map(|rest| Instant::now() + rest);
+                resume = self.reclaim_step(&mut progress, need).map(|rest| Instant::now() + rest);
             }
         }
     }
@@ -226,13 +249,10 @@ impl CompactionInner {
     /// The same for a simulation, where no thread may wait and every pass is worth it.
     async fn run_in_steps(self: Arc<Self>, mut progress: ReclaimProgress) {
         while !self.state.lock().stopped {
-            let freed = self.raise_boundary(&mut progress).and_then(|need| {
-                self.reclaim_step(
-                    &mut progress,
-                    ReclaimDemand { is_awaited: self.boundary.floor() > self.boundary.dropped(), ..need },
-                )
-            });
-            drop(freed.inspect_err(failed));
+            if let Some(need) = self.checked(&self.monitors.raise_boundary, self.raise_boundary(&mut progress)) {
+                let is_awaited = self.boundary.floor() > self.boundary.dropped();
+                self.reclaim_step(&mut progress, ReclaimDemand { is_awaited, ..need });
+            }
             tokio::time::sleep(STEP).await;
         }
     }
@@ -252,6 +272,22 @@ impl CompactionInner {
 
     fn regions(&self) -> Option<Arc<RegionRegistry>> {
         self.regions.get()?.upgrade()
+    }
+
+    /// Tells `monitor` the result of a step, and returns its value. Damage starts the repair of the store only if the step has failed
+    /// before: a single read may also fail because a replica's files are being deleted.
+    fn checked<T>(&self, monitor: &TaskMonitor, result: Result<T, impl Display>) -> Option<T> {
+        match &result {
+            Ok(_) => monitor.clear(),
+            Err(why) => {
+                if monitor.fail(why) > 1
+                    && let Some(regions) = self.regions()
+                {
+                    regions.repair_if_corrupt(&why.to_string());
+                }
+            }
+        }
+        result.ok()
     }
 
     /// How badly the store needs space, and whether it has reached its quota.
@@ -296,8 +332,10 @@ impl CompactionInner {
         if want >= SpacePressure::WasFull {
             let_go(self.boundary.get())?;
         }
-        let pressure = if progress.reclaimer.prefixes.has_much_history() { SpacePressure::Short } else { want };
-        let floor_max = floor_max(self.state.lock().held, pressure);
+        let (held, prefixes) = (self.state.lock().held, &mut progress.reclaimer.prefixes);
+        let reachable = |want| self.boundary.up_to_held(self.boundary.get().min(floor_max(held, want)), now);
+        prefixes.reachable = ReachableFloor { held: reachable(want), unheld: reachable(SpacePressure::Short) };
+        let floor_max = floor_max(held, want).max(prefixes.needed_floor().min(prefixes.reachable.unheld));
         while let Some((since, boundary)) = waiting.front().copied().filter(|(since, _)| now - *since >= self.grace) {
             let free = self.boundary.up_to_held(boundary.min(floor_max), now);
             if free < boundary {
@@ -312,28 +350,28 @@ impl CompactionInner {
     }
 
     /// Looks for work, and makes one rewrite if it is this store's turn. Returns how long to rest after it.
-    fn reclaim_step(
-        &self,
-        progress: &mut ReclaimProgress,
-        need: ReclaimDemand,
-    ) -> Result<Option<Duration>, ReclaimError> {
+    fn reclaim_step(&self, progress: &mut ReclaimProgress, need: ReclaimDemand) -> Option<Duration> {
         let (reclaimer, now) = (&mut progress.reclaimer, Instant::now());
-        if reclaimer.find_work(need, self.regions().as_deref(), now)? {
+        let found = reclaimer.find_work(need, self.regions().as_deref(), now);
+        let Some(has_ended) = self.checked(&self.monitors.find_work, found) else { return Some(RETRY) };
+        if has_ended {
             (self.done)();
         }
+        self.state.lock().prefix_progress = reclaimer.prefixes.progress();
         if reclaimer.is_idle() {
             progress.due_since = None;
-            return Ok(None);
+            return None;
         }
         let has_turn = now >= *progress.due_since.get_or_insert(now) + self.delay;
         let rest = match need.pressure {
             SpacePressure::Full | SpacePressure::Stuck => 0,
             SpacePressure::Short | SpacePressure::WasFull => PAUSE_AWAITED,
-            SpacePressure::Nothing if need.is_awaited || reclaimer.prefixes.puts_wait() => PAUSE_AWAITED,
+            SpacePressure::Nothing if need.is_awaited || reclaimer.prefixes.is_awaited() => PAUSE_AWAITED,
             SpacePressure::Nothing if has_turn || reclaimer.reads_wait() => PAUSE,
-            SpacePressure::Nothing => return Ok(None),
+            SpacePressure::Nothing => return None,
         };
-        Ok(Some(PAUSE_MAX.min(reclaimer.step(need.pressure)? * rest)))
+        let took = self.checked(&self.monitors.rewrite, reclaimer.step(need.pressure));
+        Some(took.map_or(RETRY, |took| PAUSE_MAX.min(took * rest)))
     }
 
     /// Waits, unless it is stopped.
@@ -348,10 +386,6 @@ impl CompactionInner {
 fn floor_max(held: HeldRevisions, want: SpacePressure) -> i64 {
     let interrupted = held.interrupted.filter(|_| want == SpacePressure::Nothing);
     held.active.into_iter().chain(interrupted).min().unwrap_or(i64::MAX)
-}
-
-fn failed(why: &ReclaimError) {
-    tracing::error!(%why, "failed to drop compacted history; will retry");
 }
 
 /// Whether somebody waits for a pass that is possible now.

@@ -39,10 +39,10 @@ mod rewrite;
 mod tests;
 
 use history_gc::HistoryGc;
-pub use prefix_gc::{FullPrefix, PrefixGc};
+pub use prefix_gc::{FullPrefix, PrefixGc, PrefixProgress, ReachableFloor};
 use ranges::CompactRangeJob;
-use rewrite::{FileRewriteOutcome, flush_families};
-pub use rewrite::{cancel_rewrites, rewriting_bytes};
+use rewrite::FileRewriteOutcome;
+pub use rewrite::{cancel_rewrites, flush_families, rewriting_bytes};
 
 /// The column families that take space.
 const FAMILIES: [&str; 4] = [LATEST, HISTORY, EVENTS, ATTACHED];

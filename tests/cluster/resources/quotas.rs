@@ -97,6 +97,45 @@ fn a_delete_and_a_compaction_lift_the_block(cluster: &TestCluster) {
     }
 }
 
+/// Writes `keys` values of 100 kB, which do not compress.
+fn fill(etcdctl: &Etcdctl, prefix: &str, keys: u32, rng: &mut TestRng) {
+    for key in 0..keys {
+        assert!(puts(etcdctl, &format!("{prefix}{key:02}"), &rng.text(100_000)), "{prefix}{key} is rejected");
+    }
+}
+
+#[test]
+fn dead_rows_block_nobody_and_a_hold_ends_only_for_a_blocked_prefix() {
+    let cluster = TestCluster::dev(&[]);
+    let (etcdctl, mut rng, dest) = (Etcdctl::of(&cluster), TestRng::new(1), cluster.path("backups"));
+    let number = |name: &str| quota(&cluster)[name].as_u64().expect("a number");
+    let health = || String::from_utf8_lossy(&cluster.admin_output(&["health", "--output=json"]).stdout).into_owned();
+    fill(&etcdctl, "/shop/", 20, &mut rng);
+    cluster.admin(&["quota", "set", "/shop/", "--bytes", "1.5Gi"]);
+    let live = wait_for("writes in memory to count", || Some(number("live_bytes")).filter(|bytes| *bytes > 1_000_000));
+    says(&mut command(&["backup", "create", &dest, "--next-within=2h", "--endpoints", &cluster.endpoints[0]]));
+
+    // The files then have each value three times: live, in the history, and as a dead row.
+    let limit = live * 12 / 5;
+    cluster.admin(&["quota", "set", "/shop/", "--bytes", &limit.to_string()]);
+    fill(&etcdctl, "/shop/", 20, &mut rng);
+    wait_for("live data and history to be all that counts", || {
+        assert!(puts(&etcdctl, "/shop/probe", "v"));
+        (number("history_bytes") > live / 2 && number("used_bytes") < limit).then_some(())
+    });
+    assert!(!cluster.admin(&["events"]).to_string().contains("has reached its quota"));
+
+    let revision = etcdctl.revision_of("/shop/probe").to_string();
+    etcdctl.lines(&["compaction", &revision]);
+    wait_for("the hold to delay the compaction", || health().contains("history_held").then_some(()));
+    cluster.admin(&["quota", "set", "/shop/", "--bytes", &(live * 5 / 4).to_string()]);
+    wait_for("the block", || (quota(&cluster)["state"] == "blocked").then_some(()));
+    let cause = r#"to free the prefix \"/shop/\""#;
+    wait_for("the hold to end", || health().contains(cause).then_some(()));
+    wait_for("its event", || cluster.admin(&["events"]).to_string().contains(cause).then_some(()));
+    wait_for("puts to be accepted", || puts(&etcdctl, "/shop/probe", "v").then_some(()));
+}
+
 #[test]
 fn quotas_are_in_backups_and_block_an_import_but_no_restore() {
     let dest = tempfile::tempdir().expect("a temporary directory");

@@ -1,10 +1,11 @@
 //! `braid admin quota`.
 
 use anyhow::{Result, bail};
+use braid_command::confirm::confirm_or_warn;
 use braid_command::key_text::escape;
 use braid_proto::pb::quota::State;
-use braid_proto::pb::{Quota, QuotaListRequest, QuotaListResponse, SchedulerSetRequest};
-use braid_proto::quota::setting_name;
+use braid_proto::pb::{Quota, QuotaListRequest, QuotaListResponse, RegionListRequest, SchedulerSetRequest};
+use braid_proto::quota::{key_range, setting_name};
 use serde::Serialize;
 
 use crate::args::quota::QuotaCommand;
@@ -29,6 +30,9 @@ struct QuotaList {
 struct QuotaView {
     prefix: String,
     used_bytes: u64,
+    /// The two parts of `used_bytes`.
+    live_bytes: u64,
+    history_bytes: u64,
     limit_bytes: u64,
     state: &'static str,
     /// Its label in metrics.
@@ -38,14 +42,24 @@ struct QuotaView {
 /// Runs one command, and then shows the quotas.
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: QuotaCommand) -> Result<()> {
     let before = connection.query(QuotaListRequest {}).await?;
-    let (prefix, value, verb) = match command {
+    let (prefix, value, verb, yes) = match command {
         QuotaCommand::List => return print(output, &QuotaList::from(before)),
-        QuotaCommand::Set { prefix: KeyArg(prefix), bytes } => (prefix, Some(bytes), "set"),
-        QuotaCommand::Remove { prefix: KeyArg(prefix) } => (prefix, None, "remove"),
+        QuotaCommand::Set { prefix: KeyArg(prefix), bytes, yes } => (prefix, Some(bytes), "set", yes),
+        QuotaCommand::Remove { prefix: KeyArg(prefix) } => (prefix, None, "remove", true),
     };
     let what = format!("{verb} the quota of {}", escape(&prefix));
     if value.is_none() && before.quotas.iter().all(|quota| quota.prefix != prefix) {
         bail!("cannot {what}: there is none; `braid admin quota list` shows them");
+    }
+    if let Some(limit) = value.filter(|_| !yes) {
+        let known = before.quotas.iter().find(|quota| quota.prefix == prefix && quota.state() != State::Unknown);
+        let usage = match known {
+            Some(quota) => Usage::Measured(quota),
+            None => Usage::AtMost(bytes_of_regions(connection, &prefix).await?),
+        };
+        if let Some(risk) = risk(limit, &usage) {
+            confirm_or_warn(false, &what, &risk)?;
+        }
     }
     let settings = [(setting_name(&prefix), value.map(|bytes| bytes.to_string()).unwrap_or_default())].into();
     connection.execute(SchedulerSetRequest { settings, ..Default::default() }, what).await?;
@@ -58,12 +72,43 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: Q
     print(output, &QuotaList::from(connection.query(QuotaListRequest {}).await?))
 }
 
+/// What is known of the size of a prefix.
+enum Usage<'q> {
+    Measured(&'q Quota),
+    /// Stores measure only prefixes with a quota. This is the size of the regions that overlap the prefix.
+    AtMost(u64),
+}
+
+async fn bytes_of_regions(connection: &mut AdminSession, prefix: &[u8]) -> Result<u64> {
+    let range = key_range(prefix);
+    let listed =
+        connection.query(RegionListRequest { start: range.start, end: range.end, ..Default::default() }).await?;
+    Ok(listed.regions.into_iter().filter_map(|region| region.report).map(|report| report.approximate_bytes).sum())
+}
+
+/// A sentence for the confirmation, if `limit` would block a prefix that accepts puts now.
+fn risk(limit: u64, usage: &Usage<'_>) -> Option<String> {
+    match usage {
+        _ if limit == 0 => Some("A limit of 0 rejects all puts; `braid admin quota remove` lifts a quota.".to_owned()),
+        Usage::Measured(quota) => (quota.state() != State::Blocked && quota.used_bytes >= limit)
+            .then(|| format!("The prefix uses {}, so its puts will be rejected.", size(quota.used_bytes))),
+        Usage::AtMost(bytes) => (*bytes >= limit).then(|| {
+            format!(
+                "The regions with its keys hold {}, so its puts may be rejected; `braid admin usage --bytes` shows its size.",
+                size(*bytes)
+            )
+        }),
+    }
+}
+
 impl From<QuotaListResponse> for QuotaList {
     fn from(response: QuotaListResponse) -> Self {
         let view = |quota: &Quota| QuotaView {
             prefix: escape(&quota.prefix),
             id: quota.id.clone(),
             used_bytes: quota.used_bytes,
+            live_bytes: quota.used_bytes.saturating_sub(quota.history_bytes),
+            history_bytes: quota.history_bytes,
             limit_bytes: quota.limit_bytes,
             state: match quota.state() {
                 State::Unknown => "unknown",
@@ -82,10 +127,12 @@ impl From<QuotaListResponse> for QuotaList {
 
 impl CommandOutput for QuotaList {
     fn text(&self) -> String {
-        let mut table = TextTable::new(&["PREFIX", "USED", "LIMIT", "STATE", "ID"]);
+        let mut table = TextTable::new(&["PREFIX", "LIVE", "HISTORY", "USED", "LIMIT", "STATE", "ID"]);
         for quota in &self.quotas {
             table.row(vec![
                 quota.prefix.clone(),
+                size(quota.live_bytes),
+                size(quota.history_bytes),
                 size(quota.used_bytes),
                 size(quota.limit_bytes),
                 quota.state.into(),
@@ -105,16 +152,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_limit_that_would_block_at_once_needs_a_confirmation() {
+        let [ok, blocked] =
+            [State::Ok, State::Blocked].map(|state| Quota { used_bytes: 100, state: state.into(), ..Quota::default() });
+        let asks = |usage: Usage<'_>| [0, 100, 101].map(|limit| risk(limit, &usage).is_some());
+        assert_eq!([asks(Usage::Measured(&ok)), asks(Usage::AtMost(100))], [[true, true, false]; 2]);
+        assert_eq!(asks(Usage::Measured(&blocked)), [true, false, false]);
+    }
+
+    #[test]
     fn the_list_names_what_keeps_quotas_from_working() {
         let quota = Quota {
             prefix: "/shop/".into(),
             limit_bytes: 8 << 30,
             used_bytes: 7 << 30,
+            history_bytes: 2 << 30,
             state: State::NearlyFull.into(),
             id: "0123456789ab".to_owned(),
         };
         let response = QuotaListResponse { quotas: vec![quota], has_auto_compaction: true, ..Default::default() };
-        let table = "PREFIX  USED     LIMIT    STATE        ID\n/shop/  7.0 GiB  8.0 GiB  nearly-full  0123456789ab\n";
+        let table = "PREFIX  LIVE     HISTORY  USED     LIMIT    STATE        ID\n\
+                     /shop/  5.0 GiB  2.0 GiB  7.0 GiB  8.0 GiB  nearly-full  0123456789ab\n";
         assert_eq!(QuotaList::from(response.clone()).text(), table);
         let text = QuotaList::from(QuotaListResponse { has_auto_compaction: false, ..response }).text();
         assert!(text.contains("Automatic compaction is off"), "{text}");

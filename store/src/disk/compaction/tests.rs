@@ -256,11 +256,12 @@ fn hold_of_an_interrupted_backup_yields_before_the_disk_is_full() {
 }
 
 #[test]
-fn hold_of_an_interrupted_backup_yields_only_to_a_full_prefix_with_history() {
+fn hold_of_an_interrupted_backup_yields_only_to_a_blocked_prefix_with_history() {
     let scene = CompactionFixture::new(20, 10_000);
     scene.compaction.set_held(HeldRevisions { active: None, interrupted: Some(7) });
-    for (prefix, is_blocked, floor) in [("other", true, 7), ("k", false, 15)] {
-        scene.compaction.set_full_prefixes(vec![FullPrefix { prefix: prefix.into(), is_blocked }]);
+    for (prefix, floor) in [("other", 7), ("k", 15)] {
+        let full = FullPrefix { prefix: prefix.into(), at_limit_since: Some(Instant::now()), is_blocked: true };
+        scene.compaction.set_full_prefixes(vec![full]);
         scene.compaction.notify(ClusterRevisions { compacted: 15, drop_below: 0, newest: 20 });
         let begin = Instant::now();
         while scene.boundary.floor() != floor {

@@ -4,8 +4,11 @@
 //! which compact its history and its live records through all levels. Rewriting history in place would leave tombstones, which count too.
 //!
 //! - When the floor rises, a round begins if enough of the prefix is history. Every dead record has a row there.
-//! - A blocked prefix gets one at once, and is checked with growing pauses. It gets another if its size has changed, because a large delete
-//!   may outlast its compaction, or if the last one has freed something, because a snapshot may have kept more.
+//! - A prefix that reaches its limit gets a round, after which it counts as *reclaimed*. Placement blocks it only if it is still that large.
+//!   This round waits for history that is compacted already, and is only kept for watches.
+//! - A blocked prefix is checked with growing pauses. It gets another round if its size has changed, because a large delete may outlast its
+//!   compaction, or if the last round has freed something, because a snapshot may have kept more.
+//! - If a prefix stays blocked after a round, and the holds of backup destinations keep much of its history, those holds end.
 //!
 //! Followers do the same, because any of them may lead next.
 
@@ -13,19 +16,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use braid_host::DataRange;
+use braid_proto::pb::EndedHolds;
 use braid_proto::quota::key_range;
-use braid_rows::DB;
+use braid_rows::{DB, IteratorMode};
 use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::rewrite::flush_families;
 use super::{ReclaimError, ranges};
-use crate::engine::{CompactionBoundary, HISTORY, LATEST, record_ranges};
+use crate::engine::{CompactionBoundary, FilterDecision, HISTORY, LATEST, filter_row, record_ranges};
 
 /// A round is worth it if one part in this many is history. Less could not free the 5 % that lift a block.
 const BLOCKED_SHARE: u64 = 64;
-/// The same for a prefix that accepts puts.
+/// A round of a prefix that accepts puts is worth it if one part in this many is history.
 const NEARLY_FULL_SHARE: u64 = 8;
 /// After a round that has freed less than that, a prefix rests for so many times its duration. Meanwhile one that accepts puts gets no
 /// round: its history is not compacted yet. Afterwards a blocked one gets a round for a new floor even without history, which RocksDB may
@@ -34,23 +38,56 @@ const REST: u32 = 100;
 /// The pause between checks of a blocked prefix. It grows while nothing is freed.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(24 * 3_600));
 
+/// At most this much of a prefix's history is read to find out whether holds keep it. A longer history is assumed to be held.
+const SCAN_BYTES_MAX: usize = 256 << 20;
+
 /// A prefix whose space is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FullPrefix {
     pub prefix: Bytes,
+    /// When this store heard that the prefix has reached its limit. `None`: it is only nearly full.
+    pub at_limit_since: Option<Instant>,
     /// Whether its puts are rejected.
     pub is_blocked: bool,
 }
 
+/// What heartbeats report of the rounds.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PrefixProgress {
+    /// The prefixes that are reclaimed, each with the [`FullPrefix::at_limit_since`] for which that holds.
+    pub reclaimed: BTreeMap<Bytes, Instant>,
+    /// Set before the floor passes those holds.
+    pub ended_holds: Option<EndedHolds>,
+}
+
+/// How far the floor can rise towards the compaction boundary, once the grace for watches has passed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReachableFloor {
+    /// With all holds.
+    pub held: i64,
+    /// With only the holds of running backups.
+    pub unheld: i64,
+}
+
 #[derive(Default)]
-pub struct PrefixGc(BTreeMap<Bytes, PrefixState>);
+pub struct PrefixGc {
+    prefixes: BTreeMap<Bytes, PrefixState>,
+    pub reachable: ReachableFloor,
+    ended_holds: Option<EndedHolds>,
+}
 
 struct PrefixState {
     /// Its history and its live records.
     ranges: [DataRange; 2],
     is_blocked: bool,
+    /// `None`: the prefix is only nearly full.
+    at_limit: Option<AtLimit>,
+    /// The [`ReachableFloor::unheld`] for which its history was last read. 0 after each round.
+    scanned_for: i64,
     /// The compaction boundary and its floor at the last check.
     checked: (i64, i64),
+    /// Whether the floor has risen during a rest.
+    has_new_floor: bool,
     /// Bytes of its history and of its live records, as last measured.
     sizes: [u64; 2],
     round: Option<Round>,
@@ -65,6 +102,23 @@ struct PrefixState {
     rests_until: Option<Instant>,
 }
 
+struct AtLimit {
+    since: Instant,
+    /// The compaction boundary at that time. `None` until the next search for work.
+    boundary: Option<i64>,
+    stage: Reclamation,
+}
+
+/// The progress of the round that decides about a block.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reclamation {
+    /// The floor is about to rise.
+    Waiting,
+    Due,
+    Running,
+    Done,
+}
+
 struct Round {
     begun: Instant,
     bytes_before: u64,
@@ -75,58 +129,99 @@ struct Round {
 impl PrefixGc {
     /// Replaces the prefixes. Those that stay keep their progress.
     pub fn set(&mut self, prefixes: Vec<FullPrefix>) {
-        let mut before = std::mem::take(&mut self.0);
-        for FullPrefix { prefix, is_blocked } in prefixes {
+        let mut before = std::mem::take(&mut self.prefixes);
+        for FullPrefix { prefix, at_limit_since, is_blocked } in prefixes {
             let mut state = before.remove(&prefix).unwrap_or_else(|| PrefixState::new(&prefix));
-            if is_blocked && !state.is_blocked {
+            if state.at_limit.as_ref().map(|at_limit| at_limit.since) != at_limit_since {
+                state.at_limit =
+                    at_limit_since.map(|since| AtLimit { since, boundary: None, stage: Reclamation::Waiting });
                 (state.retry_at, state.backoff) = (None, RETRY);
             }
             state.is_blocked = is_blocked;
-            self.0.insert(prefix, state);
+            self.prefixes.insert(prefix, state);
         }
     }
 
-    /// Whether dropping history could help a prefix, so that backups which are not running must not hold it.
-    pub fn has_much_history(&self) -> bool {
-        self.0.values().any(PrefixState::has_much_history)
+    pub fn progress(&self) -> PrefixProgress {
+        let reclaimed = self.prefixes.iter().filter_map(|(prefix, state)| {
+            let at_limit = state.at_limit.as_ref().filter(|at_limit| at_limit.stage == Reclamation::Done)?;
+            Some((prefix.clone(), at_limit.since))
+        });
+        PrefixProgress { reclaimed: reclaimed.collect(), ended_holds: self.ended_holds.clone() }
+    }
+
+    /// The floor that a blocked prefix needs, whatever backup destinations hold. 0: none does.
+    pub fn needed_floor(&self) -> i64 {
+        let is_blocked = |ended: &&EndedHolds| self.prefixes.get(&ended.prefix).is_some_and(|state| state.is_blocked);
+        self.ended_holds.as_ref().filter(is_blocked).map_or(0, |ended| ended.floor)
     }
 
     pub fn has_jobs(&self) -> bool {
-        self.0.values().any(|state| !state.jobs.is_empty())
+        self.prefixes.values().any(|state| !state.jobs.is_empty())
     }
 
-    /// Whether puts wait for a job.
-    pub fn puts_wait(&self) -> bool {
-        self.0.values().any(|state| state.is_blocked && !state.jobs.is_empty())
+    /// Whether puts, or the decision about a block, wait for a job.
+    pub fn is_awaited(&self) -> bool {
+        self.prefixes.values().any(|state| state.at_limit.is_some() && !state.jobs.is_empty())
     }
 
-    /// The next range to compact. Blocked prefixes come first, and small ones do not wait for large ones.
+    /// The next range to compact. Blocked prefixes come first, then those at their limits, and small ones do not wait for large ones.
     pub fn take_job(&mut self) -> Option<DataRange> {
-        let busy = self.0.values_mut().filter(|state| !state.jobs.is_empty());
-        busy.min_by_key(|state| (!state.is_blocked, state.jobs.len()))?.jobs.pop()
+        let busy = self.prefixes.values_mut().filter(|state| !state.jobs.is_empty());
+        busy.min_by_key(|state| (!state.is_blocked, state.at_limit.is_none(), state.jobs.len()))?.jobs.pop()
     }
 
     /// Ends the rounds that are done, and begins those that are due. Blocks on the disk.
     pub fn find_work(&mut self, db: &DB, boundary: &CompactionBoundary, now: Instant) -> Result<(), ReclaimError> {
-        self.0.values_mut().for_each(|state| state.maybe_end_round(db, now));
+        for state in self.prefixes.values_mut() {
+            state.maybe_end_round(db, now);
+            state.maybe_end_waiting(boundary, self.reachable);
+        }
+        self.maybe_end_holds(db, boundary.floor())?;
         // A new boundary is checked too: a hold may keep the floor from following it.
         let current = (boundary.get(), boundary.floor());
-        let due: Vec<&mut PrefixState> = self.0.values_mut().filter(|state| state.is_due(current, now)).collect();
-        if due.is_empty() || db.disk().is_none() {
+        let mut due: Vec<_> = self.prefixes.values_mut().filter(|state| state.is_due(current, now)).collect();
+        if db.disk().is_none() {
+            // A database in memory keeps no dead rows.
+            due.drain(..).for_each(|state| state.advance(Reclamation::Due, Reclamation::Done));
+        }
+        if due.is_empty() {
             return Ok(());
         }
         flush_families(db, &[LATEST, HISTORY])?;
         let slices = ranges::job_slices(db, &[LATEST, HISTORY])?;
         for state in due {
-            let floor_rose = std::mem::replace(&mut state.checked, current).1 < current.1;
+            state.has_new_floor |= std::mem::replace(&mut state.checked, current).1 < current.1;
             state.measure(db);
-            if state.needs_round(floor_rose, now) {
+            if state.needs_round(now) {
                 let parts = slices.iter().flat_map(|slice| state.ranges.iter().filter_map(|own| common(slice, own)));
                 state.jobs = parts.filter(|part| ranges::bytes(db, part) > 0).collect();
                 state.round =
                     Some(Round { begun: now, bytes_before: state.bytes(), is_restart: state.round.is_some() });
+                state.advance(Reclamation::Due, Reclamation::Running);
             } else if state.is_retry(now) {
                 state.retry_at = Some(now + state.backoff.advance());
+            }
+            // A rise that meets a rest gets its round afterwards.
+            state.has_new_floor &= state.round.is_none() && !state.has_rested(now);
+        }
+        Ok(())
+    }
+
+    /// Ends the holds of backup destinations if a prefix is blocked after its round, and they keep enough of it to lift the block.
+    fn maybe_end_holds(&mut self, db: &DB, floor: i64) -> Result<(), ReclaimError> {
+        let ReachableFloor { held, unheld } = self.reachable;
+        if unheld <= held.max(floor).max(self.needed_floor()) {
+            return Ok(());
+        }
+        for (prefix, state) in &mut self.prefixes {
+            let has_failed = state.is_blocked && state.round.is_none() && state.is_at(Reclamation::Done);
+            if has_failed
+                && std::mem::replace(&mut state.scanned_for, unheld) != unheld
+                && state.has_history_between(db, held.max(floor), unheld)?
+            {
+                self.ended_holds = Some(EndedHolds { prefix: prefix.clone(), floor_before: floor, floor: unheld });
+                break;
             }
         }
         Ok(())
@@ -138,7 +233,10 @@ impl PrefixState {
         Self {
             ranges: record_ranges(&key_range(prefix)),
             is_blocked: false,
+            at_limit: None,
+            scanned_for: 0,
             checked: (0, 0),
+            has_new_floor: false,
             sizes: [0; 2],
             round: None,
             jobs: Vec::new(),
@@ -147,6 +245,47 @@ impl PrefixState {
             backoff: RETRY,
             rests_until: None,
         }
+    }
+
+    fn is_at(&self, stage: Reclamation) -> bool {
+        self.at_limit.as_ref().is_some_and(|at_limit| at_limit.stage == stage)
+    }
+
+    fn advance(&mut self, from: Reclamation, to: Reclamation) {
+        if let Some(at_limit) = self.at_limit.as_mut().filter(|at_limit| at_limit.stage == from) {
+            at_limit.stage = to;
+        }
+    }
+
+    /// Only the boundary from when the prefix reached its limit is awaited. Otherwise frequent compactions would postpone a block for ever.
+    fn maybe_end_waiting(&mut self, boundary: &CompactionBoundary, reachable: ReachableFloor) {
+        let Some(at_limit) = &mut self.at_limit else { return };
+        if boundary.floor() >= reachable.held.min(*at_limit.boundary.get_or_insert(boundary.get())) {
+            self.advance(Reclamation::Waiting, Reclamation::Due);
+        }
+    }
+
+    /// Whether a rise of the floor from `low` to `high` would free enough to lift a block.
+    fn has_history_between(&self, db: &DB, low: i64, high: i64) -> Result<bool, ReclaimError> {
+        let (range, enough) = (&self.ranges[0], self.bytes() / BLOCKED_SHARE);
+        let family = db.cf_handle(HISTORY).expect("a family of the engine");
+        let (mut read, mut freed) = (0, 0);
+        for row in db.iterator_cf(family, IteratorMode::From(&range.start)) {
+            let (key, value) = row?;
+            if key[..] >= range.end[..] {
+                break;
+            }
+            let kept = |floor| match filter_row(HISTORY, &key, &value, floor) {
+                FilterDecision::Keep => key.len() + value.len(),
+                FilterDecision::Shrink(part) => key.len() + part.len(),
+                FilterDecision::Remove => 0,
+            };
+            (read, freed) = (read + key.len() + value.len(), freed + (kept(low) - kept(high)) as u64);
+            if freed > enough || read > SCAN_BYTES_MAX {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn measure(&mut self, db: &DB) {
@@ -165,23 +304,35 @@ impl PrefixState {
         self.is_blocked && self.round.is_none() && self.retry_at.is_none_or(|at| at <= now)
     }
 
-    fn is_due(&self, current: (i64, i64), now: Instant) -> bool {
-        let may_begin = self.round.as_ref().is_none_or(|round| self.is_blocked && !round.is_restart);
-        may_begin && self.checked != current || self.is_retry(now)
+    fn has_rested(&self, now: Instant) -> bool {
+        self.round.is_none() && self.rests_until.is_none_or(|until| until <= now)
     }
 
-    fn needs_round(&self, floor_rose: bool, now: Instant) -> bool {
-        let has_rested = self.round.is_none() && self.rests_until.is_none_or(|until| until <= now);
+    fn is_due(&self, current: (i64, i64), now: Instant) -> bool {
+        let may_begin = self.round.as_ref().is_none_or(|round| self.is_blocked && !round.is_restart);
+        may_begin && self.checked != current
+            || self.has_new_floor && self.has_rested(now)
+            || self.is_retry(now)
+            || self.is_at(Reclamation::Due)
+    }
+
+    fn needs_round(&self, now: Instant) -> bool {
         let has_changed = self.settled_bytes.is_none_or(|bytes| bytes.abs_diff(self.bytes()) > bytes / BLOCKED_SHARE);
         match self.is_blocked {
-            true => floor_rose && (self.has_much_history() || has_rested) || self.is_retry(now) && has_changed,
-            false => floor_rose && self.has_much_history() && has_rested,
+            _ if self.is_at(Reclamation::Due) => true,
+            true => {
+                self.has_new_floor && (self.has_much_history() || self.has_rested(now))
+                    || self.is_retry(now) && has_changed
+            }
+            false => self.has_new_floor && self.has_much_history() && self.has_rested(now),
         }
     }
 
     fn maybe_end_round(&mut self, db: &DB, now: Instant) {
         let Some(Round { begun, bytes_before, .. }) = self.round.take_if(|_| self.jobs.is_empty()) else { return };
         self.measure(db);
+        self.advance(Reclamation::Running, Reclamation::Done);
+        self.scanned_for = 0;
         let (freed, took) = (bytes_before.saturating_sub(self.bytes()), now.saturating_duration_since(begun));
         self.settled_bytes = (freed <= bytes_before / BLOCKED_SHARE).then_some(self.bytes());
         if self.settled_bytes.is_none() {

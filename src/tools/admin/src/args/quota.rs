@@ -18,6 +18,9 @@ pub enum QuotaCommand {
         /// Limit on the compressed size of one replica, including history, such as 8GiB; 0 rejects all puts
         #[arg(long, value_name = "BYTES", value_parser = size::<u64>(0..=i64::MAX))]
         bytes: u64,
+        /// Do not ask for confirmation if the limit would block the prefix at once
+        #[arg(long)]
+        yes: bool,
     },
     /// Removes the quota of a prefix
     Remove {

@@ -66,7 +66,19 @@ impl SharedStore {
     }
 
     fn set_state(&mut self, is_blocked: bool) {
-        self.reclaimer.prefixes.set(vec![FullPrefix { prefix: TENANT.into(), is_blocked }]);
+        let at_limit_since = is_blocked.then_some(self.now);
+        self.reclaimer.prefixes.set(vec![FullPrefix { prefix: TENANT.into(), at_limit_since, is_blocked }]);
+    }
+
+    /// Returns when the prefix has reached its limit. It is not blocked.
+    fn reach_limit(&mut self) -> Instant {
+        let full = FullPrefix { prefix: TENANT.into(), at_limit_since: Some(self.now), is_blocked: false };
+        self.reclaimer.prefixes.set(vec![full]);
+        self.now
+    }
+
+    fn reclaimed_since(&self) -> Option<Instant> {
+        self.reclaimer.prefixes.progress().reclaimed.into_values().next()
     }
 
     /// Makes the next rewrite, which takes a second. Returns whether there was one.
@@ -132,16 +144,55 @@ fn a_prefix_that_is_blocked_by_live_keys_is_rewritten_once_and_needs_no_history(
     let mut store = SharedStore::open();
     store.set_state(true);
     assert_eq!((0..7 * 24 * 60).map(|_| store.work_after(60)).sum::<usize>(), 1, "in a week");
-    assert!(!store.reclaimer.prefixes.has_much_history());
+}
 
-    // A hold keeps the floor where it is.
+#[test]
+fn holds_end_only_for_a_blocked_prefix_whose_history_they_keep() {
+    let mut store = SharedStore::open();
     store.delete(0..5, 5);
-    store.boundary.raise_value(5);
-    store.work_after(0);
-    assert!(store.reclaimer.prefixes.has_much_history());
+    let needed_floor = |store: &mut SharedStore, boundary| {
+        store.boundary.raise_value(boundary);
+        store.reclaimer.prefixes.reachable = ReachableFloor { held: 0, unheld: boundary };
+        store.work_after(0);
+        store.reclaimer.prefixes.needed_floor()
+    };
+    store.set_state(true);
+    assert_eq!(needed_floor(&mut store, 4), 0, "its history is not compacted");
+    store.set_state(false);
+    assert_eq!(needed_floor(&mut store, 5), 0, "it is only nearly full");
+    store.reach_limit();
+    assert_eq!(needed_floor(&mut store, 5), 0, "it is not blocked");
+    store.set_state(true);
+    assert_eq!(needed_floor(&mut store, 5), 5);
+    let ended = EndedHolds { prefix: TENANT.into(), floor_before: 0, floor: 5 };
+    assert_eq!(store.reclaimer.prefixes.progress().ended_holds, Some(ended));
     store.boundary.raise_floor(5).unwrap();
     store.work_after(0);
-    assert_eq!((store.values(TENANT), store.reclaimer.prefixes.has_much_history()), (5, false));
+    assert_eq!(store.values(TENANT), 5);
+}
+
+#[test]
+fn a_prefix_at_its_limit_is_reclaimed_once_and_after_the_grace_of_what_was_compacted() {
+    let mut store = SharedStore::open();
+    store.delete(0..8, 5);
+    store.boundary.raise_value(5);
+    store.reclaimer.prefixes.reachable = ReachableFloor { held: 5, unheld: 5 };
+    let since = store.reach_limit();
+    assert_eq!((store.work_after(10), store.reclaimed_since()), (0, None));
+
+    store.boundary.raise_value(6);
+    store.reclaimer.prefixes.reachable = ReachableFloor { held: 6, unheld: 6 };
+    store.boundary.raise_floor(5).unwrap();
+    assert!(store.step() && store.reclaimed_since().is_none(), "a later compaction is not awaited");
+    store.work_after(0);
+    assert_eq!((store.values(TENANT), store.reclaimed_since()), (2, Some(since)));
+    assert_eq!(store.work_after(3_600), 0);
+
+    let since = store.reach_limit();
+    store.boundary.raise_floor(6).unwrap();
+    assert_eq!(store.reclaimed_since(), None, "it has been below its limit meanwhile");
+    store.work_after(0);
+    assert_eq!(store.reclaimed_since(), Some(since));
 }
 
 #[test]
@@ -176,10 +227,15 @@ fn a_nearly_full_prefix_is_rewritten_only_for_much_history() {
 fn a_nearly_full_prefix_rests_if_its_history_is_not_compacted() {
     let mut store = SharedStore::open();
     store.set_state(false);
-    store.delete(0..5, 900);
+    store.delete(0..5, 9);
     let rewrites = [(5, 0), (6, 60), (7, 60), (8, 2 * u64::from(REST))].map(|(floor, seconds)| {
         store.boundary.raise(floor).unwrap();
         store.work_after(seconds)
     });
     assert_eq!(rewrites, [2, 2, 0, 2], "only the first round frees something");
+
+    store.boundary.raise(9).unwrap();
+    assert_eq!(store.work_after(0), 0);
+    store.work_after(2 * u64::from(REST));
+    assert_eq!(store.values(TENANT), 5, "a floor that rises during a rest gets its round afterwards");
 }
