@@ -2,6 +2,7 @@
 
 use braid_placement::REPLICAS_MAX;
 use braid_proto::key::{lease_key, user_key};
+use braid_proto::length_limits::check_split_key;
 use braid_proto::text::counted;
 use bytes::Bytes;
 use thiserror::Error;
@@ -22,6 +23,8 @@ pub enum BootstrapError {
     Both { regions: &'static str, keys: &'static str },
     #[error("--{flag} lists the key {key:?} twice")]
     Twice { flag: &'static str, key: String },
+    #[error("--{flag}: {why}")]
+    TooLong { flag: &'static str, why: String },
     #[error("--replicas is {0}; specify 1 to {max}", max = REPLICAS_MAX)]
     Replicas(u32),
     #[error("--replicas is {replicas}, but the cluster starts with {}; list more members or lower it", counted(*.stores, "store", "stores"))]
@@ -40,6 +43,9 @@ pub fn split_keys(
         Some(count) => Ok(even(count)),
         None => {
             let mut cuts: Vec<Bytes> = named.iter().map(|key| key.0.clone()).collect();
+            cuts.iter()
+                .try_for_each(|key| check_split_key(key))
+                .map_err(|why| BootstrapError::TooLong { flag: keys, why })?;
             cuts.sort();
             if let Some(pair) = cuts.windows(2).find(|pair| pair[0] == pair[1]) {
                 return Err(BootstrapError::Twice { flag: keys, key: braid_command::key_text::escape(&pair[0]) });

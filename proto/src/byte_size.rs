@@ -1,39 +1,30 @@
 //! Sizes in bytes, as people write them.
 
-/// The binary units, in which braid prints sizes, and the decimal ones, which are common for disks and networks.
-const UNITS: [(&str, u64); 9] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("KB", 1_000),
-    ("B", 1),
-];
+use bytesize::ByteSize;
 
-/// Parses `67108864`, `64MiB` or `64 MB`, in upper or lower case. `64M` is not accepted, because it can mean MiB or MB.
+/// The units in which braid prints sizes.
+const UNITS: [(&str, u64); 4] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+
+/// Parses `67108864`, `64MiB`, `1.5 GiB` or `64 MB`, in upper or lower case. As in Kubernetes, `64Mi` is binary and `64M` is decimal.
 pub fn parse(text: &str) -> Option<u64> {
     let text = text.trim();
-    let number_end = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(number_end);
-    let unit = match unit.trim_start() {
-        "" => 1,
-        unit => UNITS.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?.1,
-    };
-    number.parse::<u64>().ok()?.checked_mul(unit)
+    // The library rounds a fraction of a byte down. `1.5` lacks its unit, and `0.5` would become 0, which has a meaning of its own.
+    let unit = text.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == '.').trim_start();
+    let is_fraction_of_bytes = text.contains('.') && ["", "b", "B"].contains(&unit);
+    let bytes = text.parse::<ByteSize>().ok()?.as_u64();
+    // The library saturates a size that is too large.
+    (!is_fraction_of_bytes && bytes < u64::MAX).then_some(bytes)
 }
 
 /// Formats a size as `64MiB`, if it is a multiple of a binary unit. [`parse`] reads it back.
 pub fn whole(bytes: u64) -> Option<String> {
-    let (name, unit) = UNITS.into_iter().take(4).find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit))?;
+    let (name, unit) = UNITS.into_iter().find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit))?;
     Some(format!("{}{name}", bytes / unit))
 }
 
 /// Formats a size as `1.5 GiB`.
 pub fn rounded(bytes: u64) -> String {
-    match UNITS.into_iter().take(4).find(|(_, unit)| bytes >= *unit) {
+    match UNITS.into_iter().find(|(_, unit)| bytes >= *unit) {
         Some((name, unit)) => format!("{:.1} {name}", bytes as f64 / unit as f64),
         None => format!("{bytes} B"),
     }
@@ -54,10 +45,15 @@ mod tests {
             ("1kB", 1_000),
             ("512 B", 512),
             ("0", 0),
+            ("1.5GiB", 3 << 29),
+            ("0.5TB", 500_000_000_000),
+            ("8Gi", 8 << 30),
+            ("8G", 8_000_000_000),
+            (&rounded(8 << 30), 8 << 30),
         ] {
             assert_eq!(parse(text), Some(bytes), "{text}");
         }
-        for text in ["", "MiB", "64M", "64Mi", "1.5GiB", "-1", "+1", "64MiBs", "99999999999TiB", "much", "6 4"] {
+        for text in ["", "MiB", "0.5", "1.5 B", "1,5GiB", "-1", "64MiBs", "99999999999TiB", "much", "6 4"] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

@@ -7,14 +7,17 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_auth::AuthStore;
+use braid_auth::{AuthStore, ROOT};
 use braid_placement_client::ClientError;
 use braid_proto::admin::{DIAGNOSIS_LOGIN, TOOK_EFFECT};
-use braid_proto::error;
+use braid_proto::etcd::authpb::Permission;
 use braid_proto::etcd::etcdserverpb::auth_server::Auth as EtcdAuth;
 use braid_proto::etcd::etcdserverpb::*;
+use braid_proto::frozen_text::ONLY_ROOT;
+use braid_proto::length_limits::{NAME_BYTES_MAX, ROLE_BYTES_MAX, check_length};
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{ChangeUsersRequest, UserChange};
+use braid_proto::{error, validate};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use futures::future::BoxFuture;
@@ -40,7 +43,10 @@ impl AuthService {
     /// Has the placement group make a change.
     async fn change(&self, change: Change, timeouts: Timeouts) -> Result<Option<ResponseHeader>, Status> {
         self.context.must_be_open().await?;
+        let lengths = self.context.auth.read(|auth_store| check_lengths(&change, auth_store));
         let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
+        validate::size(&request, self.context.config.max_request_bytes)?;
+        lengths.map_err(|why| Status::invalid_argument(format!("braid: {why}")))?;
         let answer = self.context.placement.change_users(request, timeouts.deadline).await;
         let answer = answer.map_err(|error| match error {
             ClientError::Refused(status) if status.code() == Code::FailedPrecondition => {
@@ -83,6 +89,25 @@ impl AuthService {
             caller.require_root()?;
         }
         Ok(timeouts)
+    }
+}
+
+/// Fails if `change` would store more than the limits allow. What is stored already can still be used and removed.
+fn check_lengths(change: &Change, auth_store: &AuthStore) -> Result<(), String> {
+    match change {
+        Change::AddUser(add) => check_length("the name of the user", add.name.len(), NAME_BYTES_MAX),
+        Change::AddRole(add) => check_length("the name of the role", add.name.len(), NAME_BYTES_MAX),
+        Change::ChangePassword(new) => check_length("the password's hash", new.hashed_password.len(), NAME_BYTES_MAX),
+        Change::GrantPermission(AuthRoleGrantPermissionRequest { name, perm: Some(new) }) => {
+            let granted = auth_store.permissions(name).unwrap_or_default();
+            if granted.iter().any(|old| (&old.key, &old.range_end) == (&new.key, &new.range_end)) {
+                return Ok(());
+            }
+            let bytes =
+                granted.iter().chain([new]).map(|Permission { key, range_end, .. }| key.len() + range_end.len());
+            check_length("with this permission, the role's list of keys", bytes.sum(), ROLE_BYTES_MAX)
+        }
+        _ => Ok(()),
     }
 }
 
@@ -141,6 +166,11 @@ impl EtcdAuth for AuthService {
             return Err(error::AUTH_NOT_ENABLED.into());
         }
         let AuthenticateRequest { name, password } = request.into_inner();
+        // Clients retry this error, but would give up after one for their password.
+        let is_missing = name != ROOT && auth.read(|auth_store| auth_store.user(&name).is_none());
+        if is_missing && self.context.heartbeater.status().closure.is_some_and(|closure| closure.is_filling()) {
+            return Err(Status::unavailable(ONLY_ROOT));
+        }
         let revision = auth.check_password(&name, password).await?;
         // If the password has changed in the meantime, the token belongs to the old password and is void.
         let token = if is_limited { auth.issue_limited(&name, revision)? } else { auth.issue(&name, revision)? };

@@ -8,7 +8,7 @@ use super::compaction::CompactionArgs;
 use super::groups::{ClientArgs, LabelArgs, MemberArgs, ProcessArgs, StorageArgs};
 use super::replica_check::ReplicaCheckArgs;
 use super::security::PeerTlsArgs;
-use super::types::{KeyArg, Url, host};
+use super::types::{KeyArg, Url, host, process_name};
 
 /// `braid server`.
 #[derive(Args, Clone, Debug)]
@@ -49,7 +49,7 @@ pub struct StoreArgs {
     pub process: ProcessArgs,
 
     /// This store's name, unique in the cluster
-    #[arg(long, value_name = "NAME", default_value = "default")]
+    #[arg(long, value_name = "NAME", default_value = "default", value_parser = process_name)]
     pub name: String,
 
     /// Path to the data directory; defaults to NAME.braid
@@ -84,7 +84,7 @@ pub struct ProxyArgs {
     pub process: ProcessArgs,
 
     /// This proxy's name in the member list
-    #[arg(long, value_name = "NAME", default_value = "default")]
+    #[arg(long, value_name = "NAME", default_value = "default", value_parser = process_name)]
     pub name: String,
 
     /// The --listen-peer-urls of one or more servers or placement members

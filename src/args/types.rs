@@ -8,6 +8,7 @@ use std::time::Duration;
 pub use braid_admin::args::size::size;
 pub use braid_admin::args::types::{EndpointArg, KeyArg, Url, host};
 use braid_command::duration::duration;
+use braid_proto::length_limits::{NAME_BYTES_MAX, check_length};
 use braid_proto::user_input::{trim_input, whole_number};
 use braid_proxy::config::WATCH_PROGRESS_INTERVAL;
 use clap::ValueEnum;
@@ -20,6 +21,11 @@ pub fn count(text: &str) -> Result<u32, String> {
     let number = whole_number(text).filter(|number| *number >= 0);
     let number = number.ok_or_else(|| format!("{text:?} must be a non-negative integer"))?;
     Ok(u32::try_from(number).unwrap_or(u32::MAX))
+}
+
+/// The value of `--name`.
+pub fn process_name(text: &str) -> Result<String, String> {
+    check_length("the name", text.len(), NAME_BYTES_MAX).map(|()| text.to_owned())
 }
 
 /// `name=value` of `--labels`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use braid_placement_client::PlacementClient;
 use braid_proto::key::user_key;
+use braid_proto::length_limits::SPLIT_KEY_BYTES_MAX;
 use braid_proto::pb::{AdminSplitRequest, OperatorListRequest, ScatterRequest};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join};
@@ -57,7 +58,8 @@ fn halve<'a>(
     Box::pin(async move {
         let (before, [cut, behind @ ..]) = cuts.split_at(cuts.len() / 2) else { return };
         if let Ok(_place) = places.acquire().await {
-            let at = AdminSplitRequest { key: user_key(cut), ..AdminSplitRequest::default() };
+            let key = user_key(&cut[..cut.len().min(SPLIT_KEY_BYTES_MAX)]);
+            let at = AdminSplitRequest { key, ..AdminSplitRequest::default() };
             match placement.region_split(at, until).await {
                 Ok(response) if response.failed.is_empty() => {}
                 Ok(response) => tracing::debug!(why = response.failed, "cannot split a region for the restore"),

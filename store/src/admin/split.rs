@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use braid_host::{ProposalOutcome, SplitSpec};
 use braid_proto::id::RegionId;
-use braid_proto::key::{TAG_USER, lease_of};
+use braid_proto::key::{KeyRange, TAG_USER, lease_of, prefix_end};
+use braid_proto::length_limits::SPLIT_KEY_BYTES_MAX;
 use braid_proto::pb::split_region_request::By;
 use braid_proto::pb::{Region, SplitRegionRequest, SplitRegionResponse};
 use braid_store_core::load::LoadSplitError;
@@ -26,7 +27,10 @@ impl AdminExecutor {
     pub async fn split(&self, region: Arc<RegionPeer>, mut request: SplitRegionRequest) -> SplitRegionResponse {
         if request.split_key.is_empty() {
             request.split_key = match self.split_key(&region, &request).await {
-                Ok(key) => key,
+                Ok(key) => match shortened(key, &region.handle().region().range()) {
+                    Ok(key) => key,
+                    Err(invalid) => return SplitRegionResponse { invalid, ..Default::default() },
+                },
                 Err(rejected) => return *rejected,
             };
         }
@@ -89,7 +93,7 @@ impl AdminExecutor {
                     let load_is_indivisible = !matches!(why, LoadSplitError::OneKey);
                     let why = match why {
                         LoadSplitError::Idle => "there is too little load to choose a split key",
-                        LoadSplitError::OneKey => "all load is on one key: a split would not spread it",
+                        LoadSplitError::OneKey => "all load is on one key or range: a split would not spread it",
                         LoadSplitError::Moving => {
                             "the access pattern is sequential: a split would leave all load on one side"
                         }
@@ -115,6 +119,18 @@ impl AdminExecutor {
     }
 }
 
+/// The internal `key`, or if that is too long for a split key, the start or the end of the keys that begin like it.
+fn shortened(key: Bytes, range: &KeyRange) -> Result<Bytes, String> {
+    // An internal key begins with its tag.
+    let Some(prefix) = key.get(..=SPLIT_KEY_BYTES_MAX).filter(|prefix| prefix.len() < key.len()) else {
+        return Ok(key);
+    };
+    let mut candidates = [Bytes::copy_from_slice(prefix), prefix_end(prefix)].into_iter();
+    candidates.find(|key| range.contains(key) && *key != range.start).ok_or_else(|| {
+        format!("the region cannot be split, because its keys are equal in their first {SPLIT_KEY_BYTES_MAX} bytes")
+    })
+}
+
 fn check_split(region: &Region, request: &SplitRegionRequest) -> Result<(), String> {
     let key = &request.split_key;
     // It can also be split between two records of leases. Each record is at one key, and goes to the leader of its half.
@@ -134,4 +150,21 @@ fn check_split(region: &Region, request: &SplitRegionRequest) -> Result<(), Stri
         ));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::key::user_key;
+
+    use super::*;
+
+    #[test]
+    fn a_long_split_key_is_replaced_by_a_border_of_its_prefix() {
+        let [prefix, long] = [0, 9].map(|more| user_key(&[b'k'].repeat(SPLIT_KEY_BYTES_MAX + more)));
+        let within = |start: &Bytes, end: Bytes| shortened(long.clone(), &KeyRange { start: start.clone(), end });
+        assert_eq!(within(&Bytes::new(), Bytes::new()), Ok(prefix.clone()));
+        assert_eq!(within(&prefix, Bytes::new()), Ok(prefix_end(&prefix)));
+        assert!(within(&prefix, prefix_end(&prefix)).is_err());
+        assert_eq!(shortened(prefix.clone(), &KeyRange { start: Bytes::new(), end: Bytes::new() }), Ok(prefix));
+    }
 }

@@ -8,12 +8,13 @@ use std::time::Duration;
 use braid_planner::{EndedOperator, OperatorOutcome, OperatorPlan, OperatorStep, SplitAt};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::TAG_USER;
+use braid_proto::length_limits::check_split_key;
 use braid_proto::pb::split_region_request::By as SplitBy;
 use braid_proto::pb::{AdminSplitRequest, Region};
 use bytes::Bytes;
 
 use super::operation::{AdminOperation, AdminOperationStep, run_to_completion};
-use super::{AdminFailure, region};
+use super::{AdminFailure, check_quorum, region};
 use crate::context::{LeaderCache, PlacementContext};
 
 /// The left and the right region.
@@ -38,11 +39,17 @@ pub async fn split(
     if request.key.first() != Some(&TAG_USER) || request.key.len() < 2 {
         return Err("a region can only be split at a user key; specify one with --key".to_owned());
     }
-    run_to_completion(context, term, &SplitAtKey(request.key)).await
+    check_split_key(&request.key[1..])?;
+    let region = Some(RegionId(request.region_id)).filter(|id| id.is_valid());
+    run_to_completion(context, term, &SplitAtKey { key: request.key, region }).await
 }
 
 /// Splits the region that contains this key, so that a new one starts there.
-struct SplitAtKey(Bytes);
+struct SplitAtKey {
+    key: Bytes,
+    /// The region in which the administrator expects the key.
+    region: Option<RegionId>,
+}
 
 impl AdminOperation for SplitAtKey {
     type Done = SplitHalves;
@@ -53,10 +60,14 @@ impl AdminOperation for SplitAtKey {
         leader_cache: &LeaderCache,
         last: Option<&EndedOperator>,
     ) -> Result<AdminOperationStep<SplitHalves>, AdminFailure> {
-        let (map, Self(key)) = (leader_cache.map(), self);
+        let (map, key) = (leader_cache.map(), &self.key);
         let unknown = || AdminOperationStep::Wait("no leader of that key's region is known".to_owned());
         let Some(known) = map.at(key) else { return Ok(unknown()) };
         if known.reported.region.start != *key {
+            if let Some(expected) = self.region.filter(|expected| *expected != known.id()) {
+                return Err(format!("that key is not in {expected}, but in {}", known.id()));
+            }
+            check_quorum(leader_cache, known)?;
             let plan = |known| AdminOperationStep::Begin(OperatorPlan::split(known, SplitAt::Key(key.clone())));
             return Ok(map.region(known.id()).map_or_else(unknown, plan));
         }
@@ -88,10 +99,9 @@ impl AdminOperation for SplitInHalf {
         last: Option<&EndedOperator>,
     ) -> Result<AdminOperationStep<SplitHalves>, AdminFailure> {
         let Some(last) = last else {
-            return Ok(AdminOperationStep::Begin(OperatorPlan::split(
-                region(leader_cache, self.region)?,
-                self.at.clone(),
-            )));
+            let region = region(leader_cache, self.region)?;
+            check_quorum(leader_cache, region)?;
+            return Ok(AdminOperationStep::Begin(OperatorPlan::split(region, self.at.clone())));
         };
         if let OperatorOutcome::Failed(why) = &last.outcome {
             return Err(why.clone());

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
-    #[error("{0:?} is not a size; specify a number of bytes, or a number with a unit, such as 512MiB or 500MB")]
+    #[error("{0:?} is not a size; specify a number of bytes, or a number with a unit, such as 512MiB, 1.5Gi or 500MB")]
     NoSize(String),
     #[error("{0:?} is too small; specify at least {least}", least = with_unit(.1))]
     TooSmall(String, i64),
@@ -58,12 +58,15 @@ mod tests {
             ("4.294967296e+09", 4 << 30),
             ("4294967296.0", 4 << 30),
             ("0x1_00", 256),
+            ("1.5GiB", 3 << 29),
+            ("8Gi", 8 << 30),
+            ("2G", 2_000_000_000),
             ("0", 0),
             ("-1", -1),
         ] {
             assert_eq!(read(text), Ok(bytes), "{text}");
         }
-        for text in ["", "GiB", "--1", "2G", "1.5", "inf", "1.5GiB", "9999999999TiB", "much"] {
+        for text in ["", "GiB", "--1", "1.5", "inf", "9999999999TiB", "much"] {
             assert_eq!(read(text), Err(SizeError::NoSize(text.to_owned())));
         }
         let message = |text: &str| size::<u32>(8 << 20..=1 << 30)(text).expect_err("out of range").to_string();
