@@ -25,14 +25,14 @@ use crate::region::{RegionPeer, Requester, WakeSender, refusal};
 
 pub mod revoke;
 
-/// How long a lease's region may take to say whether the lease exists. After that, requests that wait for it are told to try again.
+/// How long a lease's region may take to say whether the lease exists. After that, requests that wait for the answer are told to try again.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// See [`revoke_timeout`].
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Revocations over several regions that one store carries out at the same time. Others wait their turn.
+/// The maximum number of revocations over several regions that one store carries out at the same time. Further ones wait in a queue.
 const REVOCATIONS_MAX: usize = 256;
 
-/// How long a revocation may go without progress. This leaves time for the others after waiting for a region that is lost.
+/// How long a revocation may go without progress. This leaves time for the other regions after a wait for one that is lost.
 fn revoke_timeout(elections: ElectionTiming) -> Duration {
     elections.plus_elections(REVOKE_TIMEOUT)
 }
@@ -59,7 +59,7 @@ enum LeaseLookup<T> {
     Ready(T),
     /// The lease is about to end. The receiver is notified when it is gone.
     Wait(oneshot::Receiver<WakeReason>),
-    /// A remaining time is stored for it, and must be cleared first.
+    /// The lease has a stored remaining time, which must be cleared first.
     ClearCheckpoint,
 }
 
@@ -94,7 +94,7 @@ pub async fn keep_alive(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) ->
     }
 }
 
-/// Keeps those of `ids` alive that need no waiting. The others are about to end, or have a stored remaining time.
+/// Renews those of the leases `ids` that need no waiting. The other leases are about to end, or have a stored remaining time.
 pub async fn keep_alive_batch(region: Arc<RegionPeer>, ids: Vec<i64>, epoch: RegionEpoch) -> RegionResponse {
     let found = region.with_pipeline(|pipeline, _| {
         let term = pipeline.serving_term_for_leases(&ids, epoch)?;
@@ -207,8 +207,9 @@ pub async fn register(region: Weak<RegionPeer>, request: u64, id: i64, range: Ke
     }
 }
 
-/// The response to a revocation, given the `response` of the pipeline. If another leader takes it over, this waits there until the lease is
-/// gone. So a transfer, split or merge fails no revocation. It is not sent again, because it could hit a new lease with the same id.
+/// The response to a revocation, given the `response` of the pipeline. If another leader takes the revocation over, this function waits at
+/// that leader until the lease is gone. So no transfer, split or merge fails a revocation. The revocation is not sent again, because it
+/// could hit a new lease with the same id.
 pub fn revoked(
     region: &RegionPeer,
     id: i64,
@@ -240,9 +241,9 @@ pub fn revoked(
     })
 }
 
-/// Tries to delete the keys of a lease that is being revoked, and tells the pipeline the result. The pipeline then has the record removed,
-/// or has this tried again. If this peer no longer leads, or the record has moved to another region, the next leader continues. This ends
-/// then: once the lease is gone, it may be granted again with the same id, and its new keys must stay.
+/// Tries to delete the keys of a lease that is being revoked, and tells the pipeline the result. The pipeline then removes the record, or
+/// has this function called again. If this peer no longer leads, or the record has moved to another region, the next leader continues, and
+/// this function ends: once the lease is gone, it may be granted again with the same id, and its new keys must stay.
 pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) {
     let Some(peer) = region.upgrade() else { return };
     let (wake, over) = oneshot::channel();

@@ -29,9 +29,9 @@ pub const TTL_MAX: i64 = 9_000_000_000;
 
 /// How long to wait for a region before trying another one.
 const ATTEMPT: Backoff = Backoff::from_millis(1_000, 256_000);
-/// If a region keeps rejecting the grant for this long, another one is tried.
+/// If a region keeps rejecting the grant for this long, an id in another region is tried.
 const LEFT_AFTER: Duration = Duration::from_millis(50);
-/// Number of ids that are generated to find one in a healthy region.
+/// The maximum number of ids that are generated to find one in a healthy region.
 const DRAWS_MAX: usize = 256;
 /// Time limit for checking a region that had problems.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);

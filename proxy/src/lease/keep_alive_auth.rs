@@ -35,11 +35,11 @@ use super::keep_alive::given_up;
 use crate::auth::{RightsAge, UserCredentials};
 use crate::context::ProxyContext;
 
-/// Logs show this, and filters select by it.
+/// The target of this module's log lines, by which `--log-level` can select them.
 const LOG_TARGET: &str = "braid_proxy::auth::keep_alive";
-/// Maximum number of parallel checks. Those at lost regions take as long as a request may.
+/// The maximum number of parallel checks. A check that needs a lost region takes the whole timeout of a request.
 const CHECKS_MAX: usize = 1_024;
-/// Maximum number of leases with known results. Beyond it, everything is forgotten except checks in progress.
+/// The maximum number of leases with known results. Beyond that, all results are forgotten, except for checks in progress.
 const KNOWN_MAX: usize = 1 << 16;
 
 /// The client of a stream.
@@ -57,7 +57,7 @@ impl KeepAliveCaller {
     /// Fails unless the version of the rights in `timeouts`, or a later one, lets this client renew the leases `ids`.
     ///
     /// # Errors
-    /// It may not, or a region does not respond in time.
+    /// The client lacks the rights, or a region does not respond in time.
     pub async fn authorize(&self, ids: &[i64], timeouts: Timeouts) -> Result<(), Status> {
         if self.context.auth.is_off() {
             return Ok(());
@@ -75,8 +75,8 @@ impl KeepAliveCaller {
         super::permissions::may_all(&self.context, &caller, Access::Write, &unchecked, timeouts).await
     }
 
-    /// Runs `renewal`, and fails if the rights in `timeouts` turn out to be outdated. A keep-alive needs no revision, so a bound is taken
-    /// beside it. While authentication is off, that is left out, so that leases outlast an outage of placement.
+    /// Runs `renewal`, and fails if the rights in `timeouts` turn out to be outdated. A keep-alive needs no revision, so a bound is
+    /// requested in parallel. While authentication is off, no bound is requested, so that leases outlast an outage of placement.
     ///
     /// # Errors
     /// The rights are outdated, or the sequencer does not respond in time.
@@ -89,7 +89,7 @@ impl KeepAliveCaller {
         Ok(renewed)
     }
 
-    /// Checks one lease. Returns the version of the rights that allow it, or the error of a region that does not respond.
+    /// Checks one lease. Returns the version of the rights that allow its renewal, or the error of a region that does not respond.
     async fn check(&self, id: i64, timeouts: Timeouts) -> Result<Result<u64, Status>, Status> {
         let version = self.context.auth.version();
         let caller = self.context.auth.caller(&self.credentials, RightsAge::Checked, timeouts).await?;
@@ -107,7 +107,7 @@ pub struct AuthorizedKeepAlives<R> {
     /// Leases to check.
     next: VecDeque<i64>,
     checks: FuturesUnordered<BoxFuture<'static, CheckResult>>,
-    /// Allowed requests, with the number of each.
+    /// The leases with allowed requests, each with the number of those requests.
     ready: VecDeque<(i64, u32)>,
     ended: bool,
 }
@@ -115,22 +115,22 @@ pub struct AuthorizedKeepAlives<R> {
 /// What is known about a lease.
 #[derive(Default)]
 struct LeaseAccess {
-    /// The version of the rights that last allowed it.
+    /// The version of the rights that last allowed the lease's renewal.
     allowed: Option<u64>,
     /// Whether a check is in progress or queued.
     is_being_checked: bool,
-    /// Requests that are waiting for the check.
+    /// The number of requests that wait for the check.
     waiting: u32,
 }
 
 struct CheckResult {
     id: i64,
-    /// The version of the rights that allow it.
+    /// The version of the rights that allow the lease's renewal.
     found: Result<u64, LeaseCheckError>,
 }
 
 enum LeaseCheckError {
-    /// Ends the stream.
+    /// An error that ends the stream.
     Final(Status),
     /// A region has not responded.
     Open(Status),

@@ -15,12 +15,13 @@ use super::list_charge::ListCharge;
 use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 
-/// Regions that are asked in parallel.
+/// The number of regions that are asked in parallel.
 const FANOUT: usize = 16;
-/// What a key takes besides its name, which is in memory twice when the response is encoded.
+/// The memory that a key takes besides its name, in bytes. The name is in memory twice while the response is encoded.
 const KEY_BYTES: usize = 128;
 
-/// The etcd keys attached to lease `id`, in order. All of them are in `ranges`. Those in the sorted ranges `skipped` may be left out.
+/// The etcd keys that are attached to the lease `id`, in order. All of them are in `ranges`. Keys in the sorted ranges `skipped` may be
+/// left out.
 ///
 /// # Errors
 /// A region does not respond in time, or there is no memory for the keys.

@@ -15,9 +15,9 @@ use super::list_charge::ListCharge;
 use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 
-/// Regions that are asked in parallel.
+/// The number of regions that are asked in parallel.
 const FANOUT: usize = 16;
-/// What a lease takes on its way into the response.
+/// The memory that one lease takes until the response is encoded, in bytes.
 const LEASE_BYTES: usize = 96;
 
 /// Handles a LeaseLeases.

@@ -1,4 +1,4 @@
-//! Pays for a list that one request collects from several regions at once.
+//! Charges the memory budget for a list that one request collects from several regions at once.
 
 use braid_common::budget::MemoryCharge;
 use parking_lot::Mutex;
@@ -11,10 +11,10 @@ use crate::context::ProxyContext;
 pub struct ListCharge(Mutex<(usize, MemoryCharge)>);
 
 impl ListCharge {
-    /// Pays for `more` bytes.
+    /// Charges `more` further bytes.
     ///
     /// # Errors
-    /// There is no room.
+    /// The memory budget has no room.
     pub fn add(&self, context: &ProxyContext, more: usize) -> Result<(), Status> {
         let (bytes, charge) = &mut *self.0.lock();
         *bytes += more;

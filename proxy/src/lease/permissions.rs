@@ -11,7 +11,7 @@ use super::{keys, state};
 use crate::auth::Caller;
 use crate::context::ProxyContext;
 
-/// Leases whose keys are looked up in parallel.
+/// The number of leases whose keys are looked up in parallel.
 const AT_ONCE: usize = 16;
 
 /// Fails unless the caller has this access to every key of all `leases`.

@@ -1,8 +1,8 @@
 //! The leases of a transaction. Before the first lock, each lease is attached to every region where it may be put, so that a lock can
 //! protect it there (`docs/decisions/0006-leases.md`).
 //!
-//! A missing lease is only recorded, because whether the transaction needs it is decided under the locks. If it does, the lease's region is
-//! asked again while everything is locked, and only if the lease still does not exist is that an error.
+//! A missing lease is only recorded, because whether the transaction needs it is decided under the locks. If the transaction does, the
+//! lease's region is asked again while everything is locked, and only if the lease still does not exist is that an error.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -22,7 +22,7 @@ use crate::context::ProxyContext;
 use crate::lease;
 use crate::store_response::unexpected;
 
-/// Requests of one transaction that run in parallel.
+/// The number of requests of one transaction that run in parallel.
 const FANOUT: usize = 64;
 
 /// The known leases among those that a transaction may put.
@@ -42,7 +42,7 @@ impl KnownLeases {
     /// Whether a missing lease exists by now.
     ///
     /// # Errors
-    /// Its region does not respond in time.
+    /// The lease's region does not respond in time.
     pub async fn has_changed(&self, context: &ProxyContext, timeouts: Timeouts) -> Result<bool, TxnAttemptError> {
         let asked = self.missing.iter().map(|id| lease::state(context, *id, true, timeouts));
         let states = try_join_all(asked).await?;

@@ -28,12 +28,12 @@ use super::snapshot::EngineSnapshot;
 
 /// Bytes of rows written at once while a region's rows are created or deleted.
 const BATCH_BYTES: usize = 1 << 20;
-/// Rows that are stepped over instead of a seek.
+/// The maximum number of rows that an iterator steps over before it seeks instead.
 const STEPS_MAX: usize = 8;
 
 impl EngineReader<'_> {
-    /// Visits the live records of `range` that have `lease` attached, in key order. They are from one moment only if the reader has a
-    /// snapshot.
+    /// Visits the live records of `range` that have `lease` attached, in key order. The records are from one moment only if the reader has
+    /// a snapshot.
     pub fn scan_attached(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
         if range.is_empty() {
             return Ok(());

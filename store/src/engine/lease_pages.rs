@@ -1,8 +1,8 @@
 //! Lists the leases of all regions of a store in one pass, for the promotion of a standby.
 //!
 //! The index is sorted by lease, so a pass for each region would cost regions times leases. The first region that is asked for a page reads
-//! it for all of them. Another one can use it if its [`PublishedState`] is still the same allocation: every change of its data replaces a
-//! state that is shared.
+//! that page for all regions. Another region can use the page if its [`PublishedState`] is still the same allocation, because every change
+//! of a region's data replaces a state that is shared.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

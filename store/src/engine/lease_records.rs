@@ -15,7 +15,7 @@ use super::region::RegionData;
 use super::scan::EngineReader;
 
 impl RegionData {
-    /// Called before the entries with these `indexes` are applied.
+    /// Notes whether the entries with these `indexes` change lease records. Call this before they are applied.
     pub fn note_entries(&self, indexes: RangeInclusive<u64>, change_leases: bool) {
         if change_leases {
             self.leases_index.store(*indexes.end(), Ordering::SeqCst);

@@ -14,9 +14,9 @@
 //! the lock of a dead client would not be passed on because of a region that has nothing to do with it. The lease remains until all of its
 //! keys are gone, and meanwhile no region can register it.
 //!
-//! The leader of the record's region marks the lease's record before this and removes it afterwards. It also repeats everything until it is
-//! done. Every step can be repeated: from step 1 on, the set of keys only shrinks, and what has already happened is not found again. If the
-//! future is dropped, its locks are released, unless the primary already has the decision.
+//! The leader of the record's region marks the lease's record before these steps, and removes the record afterwards. That leader also
+//! repeats the steps until they succeed. Every step can be repeated: from step 1 on, the set of keys only shrinks, and deleted keys are not
+//! found again. If the future is dropped, its locks are released, unless the primary already has the decision.
 //!
 //! A key is deleted only if it still has the lease when it is locked: between steps 1 and 2 others may have overwritten or deleted it. If
 //! no key is certainly left then, the regions are asked again: a decision that deletes nothing would leave a hole (rule R3), and the
@@ -56,22 +56,23 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
-/// Up to this many keys of one region are locked one by one, so that others can use the keys between them.
+/// Up to this many keys of one region are locked one by one, so that other requests can use the keys between them.
 pub const LISTED_KEYS_MAX: usize = 4_096;
-/// The same over all regions. What is read under the locks is in memory until the decision.
+/// Up to this many keys of all regions together are locked one by one. What is read under the locks stays in memory until the decision.
 const LISTED_KEYS_SUM_MAX: usize = 16_384;
-/// Bytes of such keys over all regions. They are sent with the locks and stored with them.
+/// The maximum size of the keys that are locked one by one, over all regions. Those keys are sent with the locks and stored with them.
 const LISTED_BYTES_MAX: usize = 4 << 20;
 /// The bounds of a locked range are cut to this length. They are copied into every message and log entry about the lock.
 const BOUND_BYTES_MAX: usize = 4 << 10;
-/// Regions that are asked to close a lease at the same time.
+/// The number of regions that are asked to close a lease at the same time.
 const CLOSED_AT_ONCE: usize = 64;
 /// A revocation of more keys than this is large.
 const SMALL_KEYS_MAX: i64 = 32;
-/// Large revocations of one store that lock keys at the same time. Each writes its keys to the log several times. Without a limit,
-/// other writes would queue behind hundreds of them when the leases of Kubernetes' events expire together.
+/// The maximum number of a store's large revocations that lock keys at the same time. Each writes its keys to the log several times.
+/// Without a limit, other writes would queue behind hundreds of them when the leases of Kubernetes' events expire together.
 pub const LARGE_MAX: usize = 4;
-/// After this time a revocation continues without its turn. It may be waiting for a lock that remains as long as a region is lost.
+/// After this time, a large revocation continues without its turn, because those that have the turns may be waiting for a lock in a lost
+/// region.
 const TURN_MAX: Duration = Duration::from_secs(2);
 
 /// The revocation was not completed in time, or a region gave a wrong answer or none. Nothing is forgotten: the next attempt finds what is
@@ -81,23 +82,23 @@ const TURN_MAX: Duration = Duration::from_secs(2);
 pub struct RevokeIncomplete {
     pub lease: i64,
     pub attempts: u32,
-    /// Why the last one failed.
+    /// Why the last attempt failed.
     pub why: Status,
 }
 
-/// Finds out whether the lease's record says at this moment that it is being revoked. False if that is not certain.
+/// Finds out whether the lease's record is marked as revoking at this moment. Returns false if that is not certain.
 pub type IsRevoking<'a> = &'a (dyn Fn() -> BoxFuture<bool> + Sync);
 
 enum RevokeAttemptError {
-    /// Start again. This has the reason for the metric, and the error for the caller if no time is left.
+    /// The revocation starts again. Contains the reason for the metric, and the error for the caller if no time is left.
     Retry(&'static str, Status),
     /// The locks were not granted, for example because a large delete has them.
     NotLocked(Status),
     /// A region does not respond.
     Lost(Status),
-    /// There is more than can be listed: start again with ranges.
+    /// The lease has more keys than can be listed, so the revocation starts again with ranges.
     TooLarge,
-    /// It would fail the same way again.
+    /// Another attempt would fail in the same way.
     Fatal(Status),
 }
 
@@ -108,10 +109,10 @@ struct Revocation<'a> {
     lease: i64,
     ranges: &'a [KeyRange],
     is_revoking: IsRevoking<'a>,
-    /// As it was when the revocation had just `begun`. See [`Self::timeouts`].
+    /// The timeouts from when the revocation had just `begun`. See [`Self::timeouts`].
     timeouts: Timeouts,
     begun: Instant,
-    /// When it last made progress.
+    /// When the revocation last made progress.
     progressed: Mutex<Instant>,
 }
 
@@ -119,7 +120,7 @@ struct Revocation<'a> {
 #[derive(Clone, PartialEq)]
 struct RegionRanges {
     region: RegionId,
-    /// At least one, in key order.
+    /// The region's ranges, in key order. There is at least one.
     ranges: Vec<KeyRange>,
 }
 
@@ -136,9 +137,9 @@ struct CloseResponses {
     lost: Option<Status>,
 }
 
-/// Deletes all keys of `lease` at one revision. They are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
-/// revision at which no key is left: the one at which they were deleted, if that is known. 0: there are no ranges, and no region was asked.
-/// `hints`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `timeouts` are for each step.
+/// Deletes all keys of `lease` at one revision. The keys are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
+/// revision at which no key is left: the one at which the keys were deleted, if that is known, or 0 if there are no ranges and no region
+/// was asked. `hints` is what this store has heard so far, `large` has the store's [`LARGE_MAX`] turns, and `timeouts` apply to each step.
 pub async fn delete_lease_keys(
     cluster: &Arc<RegionClient>,
     hints: &LockHints,
@@ -205,7 +206,8 @@ impl Revocation<'_> {
         Timeouts { deadline: self.timeouts.deadline + (*self.progressed.lock() - self.begun), ..self.timeouts }
     }
 
-    /// One attempt. `wide`: no keys are listed. If it only fails to get its locks, it leaves its `long_lists` for the next one.
+    /// Makes one attempt to delete the keys. With `wide`, no keys are listed. An attempt that only fails to get its locks leaves its
+    /// `long_lists` for the next attempt.
     async fn attempt(&self, wide: bool, long_lists: &mut Vec<ClosedRegion>) -> Result<i64, RevokeAttemptError> {
         self.note_progress();
         let CloseResponses { closed, lost } = self.close(&std::mem::take(long_lists)).await?;
@@ -223,7 +225,8 @@ impl Revocation<'_> {
         lost.map_or(Ok(revision), |why| Err(RevokeAttemptError::Lost(why)))
     }
 
-    /// Deletes the keys of a large revocation. Its wait for a turn does not count, or in a long queue none would have time left.
+    /// Deletes the keys of a large revocation. The wait for a turn does not count against its timeouts, or no revocation in a long queue
+    /// would have time left.
     async fn delete_in_turn(&self, closed: &[ClosedRegion], wide: bool) -> Result<i64, RevokeAttemptError> {
         let turn = self.large.acquire().await;
         self.note_progress();
@@ -263,7 +266,8 @@ impl Revocation<'_> {
         Ok(locks.decide(shares, self.timeouts()).await?)
     }
 
-    /// Whether a locked range still has a key of the lease between its ends. Its region lists them again, now that nobody can change them.
+    /// Whether a locked range still has a key of the lease between its ends. The range's region lists the keys again, now that no other
+    /// request can change them.
     async fn has_keys_within(&self, parts: &[RegionLockSpec]) -> bool {
         for part in parts.iter().filter(|part| part.reads[0].count_only) {
             let range = KeyRange { start: part.ranges[0].start.clone(), end: part.ranges[0].end.clone() };
@@ -276,7 +280,7 @@ impl Revocation<'_> {
         false
     }
 
-    /// A region that has not sent its next page by then counts as lost.
+    /// The timeouts for one page of keys. A region that has not sent its next page by then counts as lost.
     fn closing_timeouts(&self) -> Timeouts {
         let timeouts = self.timeouts();
         Timeouts { deadline: timeouts.deadline.min(*self.progressed.lock() + lost_after()), ..timeouts }
@@ -405,9 +409,9 @@ fn by_region(pieces: Vec<(Arc<Route>, KeyRange)>) -> Vec<RegionRanges> {
     regions
 }
 
-/// What is locked and read in each region that has keys: the keys themselves if there are few, otherwise everything from the first to the
-/// last. Such a range is counted, with the keys of others. The two keys at its ends are read too: usually one of them shows that some
-/// of the lease's keys are left.
+/// The locks and reads for each region that has keys of the lease: the keys themselves if there are few, otherwise the range from the first
+/// to the last. Such a range is counted, including keys without the lease. The two keys at its ends are read too, because one of them
+/// usually shows that some of the lease's keys are left.
 fn parts(closed: &[ClosedRegion], wide: bool) -> Vec<RegionLockSpec> {
     let (mut listed, mut bytes) = (0, 0);
     let mut parts = Vec::new();
@@ -453,7 +457,7 @@ fn parts(closed: &[ClosedRegion], wide: bool) -> Vec<RegionLockSpec> {
     parts
 }
 
-/// A range with short bounds that contains all `keys`. It leaves `piece` only if they do.
+/// A range with short bounds that contains all `keys`. The range extends beyond `piece` only if the keys do.
 fn enclosing(keys: &AttachedKeysResponse, piece: &RegionRanges) -> KeyRange {
     let after = KeyRange::single(keys.last.clone()).end;
     let start = keys.first.slice(..keys.first.len().min(BOUND_BYTES_MAX));

@@ -16,7 +16,7 @@ use crate::region::{RegionPeer, etcd_error};
 use crate::regions::RegionRegistry;
 use crate::replica_scan::{self, ReadParams};
 
-/// Leases of the store that are looked up for one page.
+/// The number of the store's leases that are looked up for one page.
 const PAGE_LEASES: usize = 65_536;
 /// How long a page is kept for the store's other regions after its last use.
 const PAGE_LIFETIME: Duration = Duration::from_secs(10);

@@ -18,7 +18,7 @@ use std::collections::{HashMap, VecDeque};
 use braid_proto::id::RegionId;
 use rustc_hash::FxHashMap;
 
-/// Maximum number of waiting leases. Further ones are dropped, because clients repeat unanswered requests.
+/// The maximum number of waiting leases. Keep-alives of further leases are dropped, because clients repeat unanswered requests.
 pub const LEASES_MAX: usize = 1 << 18;
 /// Maximum number of leases per query.
 pub const TOGETHER_MAX: usize = 1_024;
@@ -42,9 +42,9 @@ pub struct RenewalQueues {
 
 #[derive(Debug, Default)]
 struct WaitingRequests {
-    /// Requests that the next response answers.
+    /// The number of requests that the next response answers.
     count: u32,
-    /// Requests that arrived during a query.
+    /// The number of requests that arrived during the query in progress.
     since: u32,
     /// Whether a query is in progress.
     under_way: bool,
@@ -59,9 +59,9 @@ struct RegionRenewalQueue {
 /// A query to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RenewalQuery {
-    /// For all of these leases, which are in this region. Ends with [`RenewalQueues::on_batch_done`].
+    /// A query for these leases, which are in this region. Ends with [`RenewalQueues::on_batch_done`].
     Batch(RegionId, Vec<i64>),
-    /// For this lease alone, however long it takes. Ends with [`RenewalQueues::on_single_done`].
+    /// A query for this lease alone, however long it takes. Ends with [`RenewalQueues::on_single_done`].
     Single(i64),
 }
 
@@ -106,7 +106,7 @@ impl RenewalQueues {
         Some(RenewalQuery::Batch(region, together))
     }
 
-    /// The query for `region` has ended. The results for its leases are reported afterwards.
+    /// Notes that the query for `region` has ended. The caller reports the results for its leases afterwards.
     pub fn on_batch_done(&mut self, region: RegionId) {
         let Some(line) = self.queues.get_mut(&region) else { return };
         line.asked = false;
@@ -116,13 +116,13 @@ impl RenewalQueues {
         }
     }
 
-    /// A query for a single lease has ended. Its result is reported afterwards.
+    /// Notes that a query for a single lease has ended. The caller reports its result afterwards.
     pub fn on_single_done(&mut self) {
         self.alone -= 1;
     }
 
-    /// The query for `id` was answered or given up. Returns the number of requests that it covered. If there were later ones, the lease
-    /// waits again, for `region`.
+    /// Notes that the query for the lease `id` was answered or abandoned. Returns the number of requests that the query covered. If later
+    /// requests have arrived, the lease waits again, for `region`.
     pub fn settle(&mut self, id: i64, region: impl FnOnce() -> RegionId) -> u32 {
         let Some(asked) = self.leases.get_mut(&id) else { return 0 };
         let count = std::mem::replace(&mut asked.count, std::mem::take(&mut asked.since));
@@ -134,7 +134,7 @@ impl RenewalQueues {
         count
     }
 
-    /// The query for `id` had no result because the regions have changed. The lease now waits for `region`.
+    /// Queues the lease `id` for `region`, after its query had no result because the regions have changed.
     pub fn requeue(&mut self, id: i64, region: RegionId) {
         let Some(asked) = self.leases.get_mut(&id) else { return };
         asked.count = asked.count.saturating_add(std::mem::take(&mut asked.since));
@@ -142,7 +142,7 @@ impl RenewalQueues {
         self.wait(id, region);
     }
 
-    /// The region has not decided about `id`, which now needs a separate query.
+    /// Queues the lease `id` for a separate query, because its region has not decided about it.
     pub fn leave_open(&mut self, id: i64) {
         self.open.push_back(id);
     }

@@ -47,35 +47,35 @@ pub use table::{EXPIRING_MAX, LeaseExpiry, LeaseTable, checkpoint_ms, extension_
 pub enum LeaseCommand {
     Grant {
         id: i64,
-        /// Its TTL in seconds.
+        /// The lease's TTL in seconds.
         ttl: i64,
     },
     /// Create a lease that has keys already.
     Restore {
         id: i64,
-        /// Its TTL in seconds.
+        /// The lease's TTL in seconds.
         ttl: i64,
-        /// The ranges that may have its keys.
+        /// The ranges that may have the lease's keys.
         ranges: Vec<LeaseRange>,
     },
-    /// Add a range to its record, where keys are going to have it.
+    /// Add a range to the lease's record, because keys in that range are about to be attached.
     Register { id: i64, range: KeyRange },
-    /// Revoke it and delete its keys. Answered when that is done.
+    /// Revoke the lease and delete its keys. The response is sent when both are done.
     Revoke(i64),
-    /// The region's own work: revoke it, because its time is over.
+    /// The region's own work: revoke the lease, because it has expired.
     Expire(i64),
-    /// The region's own work: delete its record. Its keys are gone in all regions, the last one at this revision.
+    /// The region's own work: delete the lease's record. Its keys are gone in all regions, the last one at the given revision.
     Remove(i64, i64),
-    /// The region's own work: store its remaining time for the next leader.
+    /// The region's own work: store the lease's remaining time for the next leader.
     Checkpoint(i64),
-    /// Clear the stored remaining time, so that it can be renewed.
+    /// Clear the lease's stored remaining time, so that the lease can be renewed.
     ClearCheckpoint(i64),
-    /// Make sure that keys of this region can be put with it.
+    /// Make sure that keys of this region can be put with the lease.
     Attach(i64),
-    /// List the keys of this region that have it.
+    /// List the keys of this region that are attached to the lease.
     Keys {
         id: i64,
-        /// Also close it here, so that no more keys can be attached.
+        /// Also close the lease in this region, so that no more keys can be attached.
         close: bool,
         /// List the page that follows these keys.
         after: ListedKeys,
@@ -86,7 +86,7 @@ pub enum LeaseCommand {
 #[derive(Clone, Debug, PartialEq)]
 pub struct LeaseState {
     pub row: StoredLease,
-    /// The remaining time in milliseconds. Negative if it is over.
+    /// The lease's remaining time in milliseconds. Negative if the lease has expired.
     pub left_ms: i64,
 }
 
@@ -98,8 +98,8 @@ impl<R, W> Pipeline<R, W> {
         self.state.leader_state().map_or(&NONE, |leader_state| &leader_state.leases)
     }
 
-    /// The term in which this peer may answer a question about the leases `ids` that was routed by `epoch`. The leader's own lease is
-    /// checked last. This uses the region as known to the pipeline, because a split or merge changes it together with the table of leases.
+    /// The term in which this peer may answer a query about the leases `ids` that was routed by `epoch`. The caller confirms the leadership
+    /// last. This uses the region as the pipeline knows it, because a split or merge changes that region together with the table of leases.
     /// Otherwise a lease that is not in the table yet would be reported as missing.
     ///
     /// # Errors
@@ -108,7 +108,7 @@ impl<R, W> Pipeline<R, W> {
         self.serving_term(epoch, |range| ids.iter().all(|id| range.contains(&lease_key(*id))))
     }
 
-    /// Call this before every event, after [`Self::set_time`].
+    /// Sets whether leases expire. Call this before every event, after [`Self::set_time`].
     pub fn set_lease_expiry(&mut self, expiry: LeaseExpiry) {
         if let Some(leader_state) = self.state.leader_state_mut() {
             leader_state.leases.set_expiry(expiry, self.cross_term.now);
@@ -127,13 +127,13 @@ impl<R, W> Pipeline<R, W> {
         kept
     }
 
-    /// The state of a lease. `None`: it does not exist, or is still being granted. Only valid while this peer leads.
+    /// The state of a lease. `None`: the lease does not exist, or is still being granted. Valid only while this peer leads.
     pub fn lease_state(&self, id: i64) -> Option<LeaseState> {
         let lease = self.leases().get(id).filter(|lease| !lease.new)?;
         Some(LeaseState { row: lease.row.clone(), left_ms: lease.left_ms(self.cross_term.now) })
     }
 
-    /// Whether questions about a lease have to wait until it is gone or certain to remain.
+    /// Whether queries about a lease have to wait until it is gone or certain to remain.
     pub fn lease_is_ending(&self, id: i64) -> bool {
         self.leases().is_ending(id)
     }
@@ -148,7 +148,7 @@ impl<R, W> Pipeline<R, W> {
         granted.map(listed).collect()
     }
 
-    /// The leases that puts may name without asking. Empty if this peer does not lead.
+    /// The leases that puts may name without a registration at the lease's region. Empty if this peer does not lead.
     pub fn attached_leases(&self) -> Vec<i64> {
         let mut known = self
             .state
@@ -169,7 +169,7 @@ impl<R, W> Pipeline<R, W> {
         }
     }
 
-    /// The leader of the lease's region has answered the [`Effect::RegisterLease`] with this name.
+    /// Takes the response of the lease's region to an [`Effect::RegisterLease`].
     pub fn on_lease_registered(
         &mut self,
         id: i64,
@@ -186,7 +186,8 @@ impl<R, W> Pipeline<R, W> {
         effects.extend(command.into_iter().filter_map(|queued| queued.to).map(|to| reject(to, busy(why))));
     }
 
-    /// No key has the lease any more, in any region. The last one was deleted at `revision`. This is an answer to [`Effect::RevokeLease`].
+    /// Takes the result of an [`Effect::RevokeLease`] that has succeeded: no region has a key of the lease any more, and the last key was
+    /// deleted at `revision`.
     pub fn on_lease_keys_deleted(&mut self, id: i64, revision: i64, effects: &mut Vec<Effect<R, W>>) {
         let Some(leader_state) = self.state.leader_state_mut() else { return };
         if leader_state.leases.unstall(id) {
@@ -195,8 +196,8 @@ impl<R, W> Pipeline<R, W> {
         leader_state.queue.push_internal(LeaseCommand::Remove(id, revision));
     }
 
-    /// Some keys still have the lease, because a region does not respond. This is an answer to [`Effect::RevokeLease`], which will be
-    /// repeated.
+    /// Takes the result of an [`Effect::RevokeLease`] that has failed: some keys still have the lease, because a region does not respond.
+    /// The revocation will be repeated.
     pub fn on_revocation_failed(&mut self, id: i64) {
         let Some(leader_state) = self.state.leader_state_mut() else { return };
         leader_state.leases.stall(id, self.cross_term.now);

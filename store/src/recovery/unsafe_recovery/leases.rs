@@ -33,13 +33,13 @@ use tokio::time::sleep;
 use crate::engine;
 use crate::regions::RegionRegistry;
 
-/// Leases that are read from the index at once.
+/// The number of leases that are read from the index at once.
 const PAGE: usize = 1_024;
-/// Leases that are checked at the same time.
+/// The number of leases that are checked at the same time.
 const CONCURRENCY: usize = 32;
 /// How long one request to the region of a lease may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a failed attempt. It gets long, because the region of the lease may be waiting for a person.
+/// The pause after a failed attempt. It grows long, because the lease's region may be waiting for an administrator.
 const BACKOFF: Backoff = Backoff::from_millis(200, 10_000);
 
 /// The checks of one process. Placement asks until it has heard that a check is done, so nothing is stored.
@@ -51,7 +51,7 @@ pub struct LeaseCheck {
 }
 
 impl LeaseCheck {
-    /// Begins the check after `recovery`, unless that has been done, or it is 0.
+    /// Begins the check after `recovery`, unless that check has begun already, or `recovery` is 0.
     pub fn begin(&mut self, recovery: u64, host: &Arc<Host>, regions: &Arc<RegionRegistry>) {
         if recovery == 0 || self.begun.as_ref().is_some_and(|(begun, _)| *begun == recovery) {
             return;
@@ -119,7 +119,7 @@ fn page(host: &Host, mut from: Option<Vec<u8>>) -> Result<LeasePage, Damaged> {
     Ok((found, from))
 }
 
-/// Returns when the record of the lease has `range`, if only to end its keys there.
+/// Returns once the record of the lease `id` has `range`. A missing lease is granted with that range, so that its expiry deletes the keys.
 async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
     let (anchor, range) = (lease_key(id), LeaseRange { start: range.start, end: range.end });
     let register = Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range.clone()) });

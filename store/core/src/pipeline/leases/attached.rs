@@ -1,5 +1,6 @@
-//! The leases that puts in this region may name. The leader of the lease's region knows whether the lease exists and has this region's
-//! range in its record. It is asked once for all waiting requests, and its answer is valid until the leadership ends or the range changes.
+//! The leases that puts in this region may name. The leader of a lease's region knows whether the lease exists, and whether its record has
+//! this region's range. This region asks that leader once for all waiting requests. The answer is valid until this region's leadership ends
+//! or its range changes.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -7,35 +8,35 @@ use braid_world::sabotage;
 
 use crate::pipeline::queue::QueuedCommand;
 
-/// The maximum number of attached leases that a leader remembers. Beyond it, all are forgotten, and have to be asked for again.
+/// The maximum number of attached leases that a leader remembers. Beyond that, the leader forgets all of them, and registers each again.
 const ATTACHED_MAX: usize = 1 << 18;
 
-/// The answer to the question whether a lease can be attached, from the leader of the lease's region.
+/// Whether a lease can be attached, according to the leader of the lease's region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegisterOutcome {
-    /// It exists, and its record contains the range.
+    /// The lease exists, and its record contains the range.
     Found,
-    /// It does not exist.
+    /// The lease does not exist.
     Missing,
     NoResponse,
 }
 
-/// An open question about a lease, and the work that waits for the answer.
+/// A registration in progress at a lease's region, and the commands that wait for its result.
 struct PendingRegistration<R> {
-    /// The answer must name this.
+    /// Identifies the registration. A response with another id is outdated.
     request_id: u64,
-    /// Work that had arrived before the question was asked. If the lease is missing, it fails.
+    /// Commands that had arrived before the registration was sent. They fail if the lease is missing.
     earlier: Vec<QueuedCommand<R>>,
-    /// Work that came later. If the lease is missing, it asks again.
+    /// Commands that arrived after the registration was sent. If the lease is missing, they cause another registration.
     later: Vec<QueuedCommand<R>>,
-    /// The lease was closed meanwhile, so the answer is void (L2).
+    /// The lease was closed meanwhile, so the response is void (L2).
     is_void: bool,
 }
 
 pub struct AttachedLeases<R> {
     known: HashSet<i64>,
     pending: BTreeMap<i64, PendingRegistration<R>>,
-    /// The amount of work that waits for answers.
+    /// The number of commands that wait for registrations.
     queued: usize,
 }
 
@@ -48,12 +49,13 @@ impl<R> AttachedLeases<R> {
         &self.known
     }
 
-    /// The amount of work that waits for answers.
+    /// The number of commands that wait for registrations.
     pub fn queued(&self) -> usize {
         self.queued
     }
 
-    /// `head` waits until it is known whether puts may name `id`. Returns whether that has to be asked, under `name`.
+    /// Parks `head` until it is known whether puts may name the lease `id`. Returns whether a registration has to be sent, with the id
+    /// `name`.
     pub fn await_registration(&mut self, id: i64, head: QueuedCommand<R>, name: u64) -> bool {
         self.queued += 1;
         if let Some(question) = self.pending.get_mut(&id) {
@@ -67,7 +69,7 @@ impl<R> AttachedLeases<R> {
         true
     }
 
-    /// The question `name` about `id` has been answered. Returns the work that has waited for it.
+    /// Takes the result of the registration `name` of the lease `id`. Returns the commands that have waited for it.
     pub fn on_response(&mut self, id: i64, name: u64, registered: RegisterOutcome) -> Vec<QueuedCommand<R>> {
         // The answer to a question of an earlier leadership does not know which leases were closed since.
         if self.pending.get(&id).is_none_or(|question| question.request_id != name) {
@@ -87,7 +89,7 @@ impl<R> AttachedLeases<R> {
         asked
     }
 
-    /// From now on, puts may name `id`.
+    /// Lets puts name the lease `id` from now on.
     pub fn insert(&mut self, id: i64) {
         if self.known.len() >= ATTACHED_MAX {
             self.known.clear();
@@ -95,7 +97,7 @@ impl<R> AttachedLeases<R> {
         self.known.insert(id);
     }
 
-    /// From now on, no key can be attached to `id` here without asking again. Answers that are in transit are void.
+    /// Requires another registration before a key of this region can be attached to the lease `id`. Responses in transit are void.
     pub fn close(&mut self, id: i64) {
         sabotage!(L2, return);
         self.known.remove(&id);
@@ -104,7 +106,7 @@ impl<R> AttachedLeases<R> {
         }
     }
 
-    /// The region's range has changed. The leases were registered for the previous one.
+    /// Closes all leases, because the region's range has changed, and they were registered for the previous range.
     pub fn close_all(&mut self) {
         self.known.clear();
         self.pending.values_mut().for_each(|question| question.is_void = true);
@@ -121,7 +123,7 @@ impl<R> AttachedLeases<R> {
         }
     }
 
-    /// The work that still waits for answers when the leadership ends.
+    /// The commands that still wait for registrations when the leadership ends.
     pub fn into_commands(self) -> impl Iterator<Item = QueuedCommand<R>> {
         self.pending.into_values().flat_map(|question| question.earlier.into_iter().chain(question.later))
     }

@@ -11,14 +11,14 @@ use crate::pipeline::leader_state::LeaderState;
 use crate::pipeline::responses::{reject, timed_out};
 
 impl<R, W> LeaderState<R, W> {
-    /// Starts to revoke leases whose time is over.
+    /// Starts to revoke the leases that have expired.
     pub fn expire_due(&mut self, now: u64) {
         if !self.barrier.as_ref().is_some_and(Barrier::stops_evaluation) {
             self.leases.take_due(now).into_iter().for_each(|id| self.queue.push_internal(LeaseCommand::Expire(id)));
         }
     }
 
-    /// The keys of a lease whose time is over cannot be read at the moment. It remains for now, and others can expire in its place.
+    /// Postpones the expiry of a lease whose keys cannot be read at the moment, so that other leases can expire in its place.
     pub fn postpone_expiry(&mut self, id: i64, now: u64, effects: &mut Vec<Effect<R, W>>) {
         self.leases.postpone(id, now);
         self.wake_lease_waiters(id, effects);
@@ -36,8 +36,8 @@ impl<R, W> LeaderState<R, W> {
         self.leases.checkpoints(now).into_iter().for_each(|id| self.queue.push_internal(LeaseCommand::Checkpoint(id)));
     }
 
-    /// Continues all revocations that were in progress when the leadership began, at `now`. It starts as many as leases may expire at once,
-    /// and treats the others as if they had failed.
+    /// Continues the revocations that were in progress when the leadership began, at `now`. As many start as leases may expire at once, and
+    /// the others are treated as if they had failed.
     pub fn resume_revocations(&mut self, now: u64, effects: &mut Vec<Effect<R, W>>) {
         let going = self.leases.iter().filter(|(_, lease)| lease.row.revoking).map(|(id, _)| id);
         let mut going: Vec<i64> = going.collect();
@@ -46,7 +46,7 @@ impl<R, W> LeaderState<R, W> {
         going.into_iter().for_each(|id| self.revoke_across_regions(id, effects));
     }
 
-    /// Everything up to `seq` is applied, at `now`.
+    /// Updates the leases after every item up to `seq` was applied, at `now`.
     pub fn leases_applied(&mut self, seq: u64, now: u64, effects: &mut Vec<Effect<R, W>>) {
         for (id, transition) in self.leases.applied(seq, now) {
             match transition {
@@ -68,7 +68,7 @@ impl<R, W> LeaderState<R, W> {
         }
     }
 
-    /// Items from `first` on will certainly not happen.
+    /// Undoes the changes of leases by the items from `first` on, which will certainly not be applied.
     pub fn truncate_leases(&mut self, first: u64, effects: &mut Vec<Effect<R, W>>) {
         for id in self.leases.truncate(first) {
             if self.leases.get(id).is_some_and(|lease| lease.row.revoking) {
@@ -82,7 +82,7 @@ impl<R, W> LeaderState<R, W> {
         }
     }
 
-    /// The region's range has changed.
+    /// Forgets the leases whose records are outside the region's new `range`.
     pub fn retain_leases_in_range(&mut self, range: &KeyRange, effects: &mut Vec<Effect<R, W>>) {
         self.attached.close_all();
         for id in self.leases.remove_outside(|id| range.contains(&lease_key(id))) {
@@ -97,7 +97,7 @@ impl<R, W> LeaderState<R, W> {
         effects.push(Effect::RevokeLease { lease: id, ranges });
     }
 
-    /// A lease is gone, or remains after all. Work that has waited for this is evaluated again.
+    /// Queues the commands again that have waited until the lease `id` is gone, or certain to remain.
     fn wake_lease_waiters(&mut self, id: i64, effects: &mut Vec<Effect<R, W>>) {
         let command = self.revoke_waiters.wake(id, effects);
         self.queue.put_first(command);

@@ -1,10 +1,10 @@
 //! The keys of a region that have a lease. A request that lists or deletes them waits for transactions over several regions that have
 //! locked them, or may still attach the lease here.
 //!
-//! A lease may have very many keys, and others wait while they are read. So they are listed in pages, each a request of its own. Others get
-//! their turn in between, and the caller sees progress and needs no time limit for the whole list. The list then contains the keys that had
-//! the lease when their page was read. If the lease is being revoked, it was closed before the first page, so no key can be missing. A page
-//! also sees writes in flight, and is sent only once they are applied.
+//! A lease may have very many keys, and other requests wait while those are read. So the keys are listed in pages, each a request of its
+//! own. Other requests run in between, and the caller sees progress and needs no time limit for the whole list. The list then contains the
+//! keys that had the lease when their page was read. If the lease is being revoked, it was closed before the first page, so no key can be
+//! missing. A page also sees writes in flight, and is sent only once they are applied.
 
 use std::ops::ControlFlow;
 
@@ -21,8 +21,8 @@ use crate::pipeline::two_phase::{TxnLock, delete_chunk_keys, delete_cost_bytes, 
 use crate::placeholder::BEFORE;
 use crate::view::Damaged;
 
-/// The maximum number of a lease's keys that are deleted in one entry. If there are more, the protocol for several regions is used: its
-/// locks hide them while they are deleted a few at a time. Applying all at once would delay other writes.
+/// The maximum number of a lease's keys that one entry deletes. With more keys, the protocol for several regions is used, whose locks hide
+/// the keys while they are deleted a few at a time. Applying all deletes at once would delay other writes.
 pub fn lease_keys_per_entry() -> usize {
     delete_chunk_keys()
 }
@@ -107,7 +107,8 @@ impl<R, W> Evaluator<'_, R, W> {
         Ok(())
     }
 
-    /// The reads of `keys`, if a lock that `counts` is in their way. Its transaction may be decided elsewhere, and have changed them.
+    /// The reads of `keys`, if a lock for which `counts` is true covers one of them. That lock's transaction may be decided elsewhere, and
+    /// may have changed the keys.
     fn locked_by(&self, keys: &[Bytes], counts: impl Fn(&TxnLock) -> bool) -> Option<Vec<(KeyRange, bool)>> {
         let locks = &self.leader_state.locks;
         if !locks.any(&counts) {
@@ -117,7 +118,7 @@ impl<R, W> Evaluator<'_, R, W> {
         (!locks.all_conflicting(&accesses, |lock| !counts(lock))).then_some(accesses)
     }
 
-    /// What a revocation would lock to delete the `found` keys, if an overdue lock is in the way there.
+    /// The ranges that a revocation would lock to delete the `found` keys, if an overdue lock blocks them.
     fn stalled(&self, found: &AttachedKeysResponse) -> Option<Vec<(KeyRange, bool)>> {
         let locks = &self.leader_state.locks;
         if !locks.any(TxnLock::is_overdue) {
@@ -149,7 +150,7 @@ impl<R, W> Evaluator<'_, R, W> {
         Ok(found)
     }
 
-    /// Adds the next keys to the list, `most` at most. Returns whether there are no more.
+    /// Adds up to `most` further keys of the lease to `listing`. Returns whether the list is complete.
     fn list_more(&mut self, id: i64, listing: &mut LeaseKeyListing, most: usize) -> Result<bool, Damaged> {
         let mut range = self.cross_term.region.range();
         if listing.found.count > 0 {

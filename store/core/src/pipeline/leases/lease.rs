@@ -4,27 +4,27 @@ use braid_proto::pb::StoredLease;
 
 #[derive(Clone, Debug)]
 pub struct TrackedLease {
-    /// Its record, as it will be when everything in flight is applied.
+    /// The lease's record, as it will be when every item in flight is applied.
     pub row: StoredLease,
-    /// When it ends, in milliseconds of the leader's clock. Meaningless before the grant is applied.
+    /// When the lease expires, in milliseconds of the leader's clock. Meaningless before the grant is applied.
     pub deadline: u64,
-    /// Its grant is not applied yet.
+    /// The lease's grant is not applied yet.
     pub new: bool,
-    /// Its time is over, and it is being revoked. It cannot be renewed any more.
+    /// The lease has expired and is being revoked, so it cannot be renewed any more.
     pub due: bool,
-    /// An item in flight removes it.
+    /// An item in flight removes the lease.
     pub removed: bool,
-    /// Its stored remaining time was cleared, by an item that may still be in flight.
+    /// The lease's stored remaining time was cleared, by an item that may still be in flight.
     pub cleared: bool,
-    /// The progress of deleting its keys in other regions.
+    /// The progress of deleting the lease's keys in other regions.
     pub tries: RevokeAttempt,
-    /// The number of milliseconds until the next attempt, if the current one fails.
+    /// The pause in milliseconds before the next attempt to revoke the lease, if the current one fails.
     pub pause: u64,
-    /// The time of its alarm for the next attempt, if that is set.
+    /// When the lease's timer for the next attempt to revoke it fires, if that timer is set.
     pub retry_timer: Option<u64>,
-    /// The time of its alarm for the deadline, if that is set.
+    /// When the lease's timer for its deadline fires, if that timer is set.
     pub expiry_timer: Option<u64>,
-    /// The time of its alarm for storing the remaining time, if that is set.
+    /// When the lease's timer for storing its remaining time fires, if that timer is set.
     pub checkpoint_timer: Option<u64>,
 }
 
@@ -34,7 +34,7 @@ pub enum RevokeAttempt {
     /// No attempt has failed.
     #[default]
     First,
-    /// An attempt has failed, and it waits for the next one.
+    /// An attempt has failed, and the revocation waits for the next one.
     BackingOff,
     /// A repeated attempt is in progress.
     Retrying,
@@ -58,36 +58,36 @@ impl TrackedLease {
         }
     }
 
-    /// Whether requests about it have to wait until it is gone.
+    /// Whether requests about the lease have to wait until it is gone.
     pub fn is_ending(&self) -> bool {
         self.due || self.removed || self.row.revoking
     }
 
-    /// How many seconds the next leader would give it.
+    /// The TTL in seconds that the next leader would give the lease, by its record.
     pub fn stored_ttl(&self) -> i64 {
         if self.row.remaining > 0 { self.row.remaining } else { self.row.ttl }
     }
 
-    /// When it had all of the time that is [known](Self::stored_ttl) to others.
+    /// When the lease's [stored TTL](Self::stored_ttl) began to run.
     pub fn since(&self) -> u64 {
         self.deadline.saturating_sub(end(0, self.stored_ttl()))
     }
 
-    /// The seconds that are left at `now`, if at least `lost_ms` of the known time have passed. A lease that is due has one, because
-    /// its end may wait for a turn that this leader no longer gives.
+    /// The seconds that the lease has left at `now`, if at least `lost_ms` of its stored TTL have passed. An expired lease gets one second,
+    /// because this leader may step down before it revokes the lease.
     pub fn ttl_to_checkpoint(&self, now: u64, lost_ms: u64) -> Option<i64> {
         let is_live = !self.new && !self.removed && !self.row.revoking;
         let rest = || (self.deadline.saturating_sub(now) / 1_000).max(1) as i64;
         (is_live && self.since().saturating_add(lost_ms) <= now).then(rest)
     }
 
-    /// The remaining milliseconds at `now`. Negative if its time is over.
+    /// The lease's remaining milliseconds at `now`. Negative if it has expired.
     pub fn left_ms(&self, now: u64) -> i64 {
         self.deadline as i64 - now as i64
     }
 }
 
-/// `seconds` after `now`.
+/// The time in milliseconds that is `seconds` after `now`.
 pub fn end(now: u64, seconds: i64) -> u64 {
     now.saturating_add((seconds.max(0) as u64).saturating_mul(1_000))
 }
@@ -96,23 +96,23 @@ pub fn end(now: u64, seconds: i64) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseTransition {
     Granted,
-    /// Its ranges or its stored remaining time have changed.
+    /// The lease's ranges or its stored remaining time have changed.
     Changed,
-    /// It is being revoked, and its keys must be deleted.
+    /// The lease is being revoked, and its keys must be deleted.
     Revoking,
-    /// It is gone. Contains the revision at which its last key was deleted, if that is known.
+    /// The lease is gone. Contains the revision at which its last key was deleted, if that is known.
     Gone(Option<i64>),
 }
 
 /// The answer to a keep-alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewOutcome {
-    /// It starts again, with this many seconds. Only valid while this peer leads, so check that last (rule L4).
+    /// The lease was renewed for this many seconds. Valid only while this peer leads, so confirm the leadership last (rule L4).
     Alive(i64),
     /// There is no such lease.
     Gone,
-    /// A remaining time is stored, which must first be cleared through the log.
+    /// The lease has a stored remaining time, which must first be cleared through the log.
     ClearCheckpoint,
-    /// It is ending. Ask again when it is gone.
+    /// The lease is ending. Repeat the keep-alive when the lease is gone.
     Wait,
 }

@@ -6,7 +6,8 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{LeaseRange, StoredLease};
 use bytes::Bytes;
 
-/// Each new range rewrites the whole record, so their number is bounded. A range need not contain any key of the lease (rule L1).
+/// The maximum number of ranges in a lease's record, because each new range rewrites the whole record. A range need not contain any key of
+/// the lease (rule L1).
 const RANGES_MAX: usize = 16;
 
 pub fn key_ranges(ranges: &[LeaseRange]) -> impl Iterator<Item = KeyRange> {
@@ -19,7 +20,7 @@ pub fn covers(row: &StoredLease, range: &KeyRange) -> bool {
 }
 
 /// Adds `range` to `ranges`, which stay in order, and still neither overlap nor touch. Beyond [`RANGES_MAX`], the narrowest gaps are
-/// closed: a revocation has to ask every region in them.
+/// closed, because a revocation has to ask every region in a closed gap.
 pub fn add_range(ranges: &mut Vec<LeaseRange>, range: &KeyRange) {
     let (mut start, mut end) = (range.start.clone(), range.end.clone());
     ranges.retain(|held| {

@@ -77,7 +77,7 @@ impl<R, W> Evaluator<'_, R, W> {
         Ok(())
     }
 
-    /// Revokes a lease whose time is over. If its keys cannot be read, that is tried again later.
+    /// Revokes a lease that has expired. If its keys cannot be read, the revocation is tried again later.
     pub fn expire(&mut self, head: QueuedCommand<R>, id: i64) -> Result<(), Damaged> {
         let revoked = self.revoke(head, id);
         if revoked.is_err() {
@@ -98,14 +98,14 @@ impl<R, W> Evaluator<'_, R, W> {
         self.leader_state.push(EvaluatedItem { revision_source, changes, ..item });
     }
 
-    /// Deletes the record of a lease whose keys are gone in all regions. The last one was deleted at `revision`.
+    /// Deletes the record of a lease whose keys are gone in all regions. The last key was deleted at `revision`.
     pub fn remove(&mut self, id: i64, revision: i64) {
         if self.leader_state.leases.get(id).is_some_and(|lease| lease.row.revoking) {
             self.write_lease(None, id, None, LeaseTransition::Gone(Some(revision)), written());
         }
     }
 
-    /// Stores the remaining time of a lease, unless it has been renewed since this was queued.
+    /// Stores the remaining time of a lease, unless the lease was renewed since this command was queued.
     pub fn checkpoint(&mut self, id: i64) {
         let rest = self
             .leader_state
@@ -117,7 +117,8 @@ impl<R, W> Evaluator<'_, R, W> {
         }
     }
 
-    /// Clears the stored remaining time of a lease. Answered when that is applied, even if an earlier request has done it.
+    /// Clears the stored remaining time of a lease. The response is sent when that change is applied, even if an earlier request has made
+    /// it.
     pub fn clear_checkpoint(&mut self, to: Option<R>, id: i64) {
         let lease = self.leader_state.leases.get(id).filter(|lease| !lease.new && !lease.is_ending());
         match lease.is_some_and(|lease| lease.row.remaining != 0) {
@@ -135,7 +136,7 @@ impl<R, W> Evaluator<'_, R, W> {
         }
     }
 
-    /// `head` has to know whether the lease `id` exists, and has this region's range in its record.
+    /// Parks `head` until it is known whether the lease `id` exists, and has this region's range in its record.
     pub fn request_registration(&mut self, head: QueuedCommand<R>, id: i64) {
         let question = self.cross_term.next_id();
         if self.leader_state.attached.await_registration(id, head, question) {
@@ -143,7 +144,7 @@ impl<R, W> Evaluator<'_, R, W> {
         }
     }
 
-    /// Writes or deletes a record, without taking a number.
+    /// Writes or deletes a lease's record. That takes no revision.
     fn write_lease(
         &mut self,
         to: Option<R>,
@@ -156,7 +157,7 @@ impl<R, W> Evaluator<'_, R, W> {
         self.leader_state.push(item);
     }
 
-    /// The item that makes `row` the record of `id`, or deletes the record. It must then be pushed.
+    /// The item that makes `row` the record of the lease `id`, or deletes the record. The caller must push the item.
     fn lease_item(
         &mut self,
         to: Option<R>,
@@ -172,15 +173,15 @@ impl<R, W> Evaluator<'_, R, W> {
 }
 
 impl<R, W> LeaderState<R, W> {
-    /// Stores the remaining time of leases that nobody renews, before a planned change of leader. Otherwise they would start again with
-    /// each leader, and never end if leaders change often.
+    /// Stores the remaining time of leases that nobody renews, before a planned change of leader. Otherwise their TTLs would start again
+    /// with each leader, and never end if leaders change often.
     pub fn write_checkpoints(&mut self, cross_term: &mut CrossTermState<R>) {
         for (id, remaining) in self.leases.unrenewed(cross_term.now) {
             self.write_checkpoint(id, remaining, None, cross_term);
         }
     }
 
-    /// Stores that the lease `id` has `remaining` seconds left for the next leader. 0: all of its time.
+    /// Stores that the lease `id` has `remaining` seconds left for the next leader. 0 stands for its whole TTL.
     fn write_checkpoint(&mut self, id: i64, remaining: i64, to: Option<R>, cross_term: &mut CrossTermState<R>) {
         let Some(lease) = self.leases.get(id) else { return };
         let row = StoredLease { remaining, ..lease.row.clone() };

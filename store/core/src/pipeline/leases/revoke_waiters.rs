@@ -1,4 +1,4 @@
-//! What waits until a lease is gone: work that would create or revoke it again, clients that have revoked it, and readers.
+//! What waits until a lease is gone: commands that would create or revoke the lease again, the clients that have revoked it, and readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +16,10 @@ pub fn revocation_continues() -> Refusal {
 pub struct RevokeWaiters<R, W> {
     commands: BTreeMap<i64, Vec<QueuedCommand<R>>>,
     revokers: BTreeMap<i64, Vec<R>>,
-    /// The leases in `revokers` whose mark is applied.
+    /// The leases in `revokers` whose records are marked as revoking by an applied entry.
     marked: BTreeSet<i64>,
     readers: BTreeMap<i64, Vec<W>>,
-    /// The amount of waiting work.
+    /// The number of waiting commands.
     queued: usize,
 }
 
@@ -34,59 +34,59 @@ impl<R, W> RevokeWaiters<R, W> {
         }
     }
 
-    /// The amount of waiting work.
+    /// The number of waiting commands.
     pub fn queued(&self) -> usize {
         self.queued
     }
 
-    /// `head` waits until `id` is gone.
+    /// Parks the command `head` until the lease `id` is gone.
     pub fn park(&mut self, id: i64, head: QueuedCommand<R>) {
         self.queued += 1;
         self.commands.entry(id).or_default().push(head);
     }
 
-    /// `to` has revoked `id`, and gets its response when the keys are gone.
+    /// Notes that the client `to` has revoked the lease `id`. The client gets its response when the keys are gone.
     pub fn revoke(&mut self, id: i64, to: Option<R>) {
         self.revokers.entry(id).or_default().extend(to);
     }
 
-    /// The mark in the record of `id` is applied, so every later leader continues its revocation.
+    /// Notes that the record of the lease `id` is marked as revoking by an applied entry, so every later leader continues the revocation.
     pub fn mark(&mut self, id: i64) {
         self.marked.insert(id);
     }
 
-    /// Tells the clients that have revoked `id` that this leader does not complete it.
+    /// Tells the clients that have revoked the lease `id` that this leader does not complete the revocation.
     pub fn hand_over(&mut self, id: i64, effects: &mut Vec<Effect<R, W>>) {
         let is_marked = self.marked.contains(&id);
         let why = || if is_marked { revocation_continues() } else { unknown("the lease is being revoked") };
         effects.extend(self.revokers(id).into_iter().map(|to| reject(to, why())));
     }
 
-    /// The same for all leases.
+    /// Tells all clients that have revoked a lease that this leader does not complete the revocation.
     pub fn hand_over_all(&mut self, effects: &mut Vec<Effect<R, W>>) {
         while let Some(id) = self.revokers.keys().next().copied() {
             self.hand_over(id, effects);
         }
     }
 
-    /// `reader` waits until `id` is gone.
+    /// Parks `reader` until the lease `id` is gone.
     pub fn wait(&mut self, id: i64, reader: W) {
         self.readers.entry(id).or_default().push(reader);
     }
 
-    /// Takes out the clients that have revoked `id`.
+    /// Removes and returns the clients that have revoked the lease `id`.
     pub fn revokers(&mut self, id: i64) -> Vec<R> {
         self.marked.remove(&id);
         self.revokers.remove(&id).unwrap_or_default()
     }
 
-    /// Answers the clients that have revoked `id`. Its last key was deleted at `revision`.
+    /// Responds to the clients that have revoked the lease `id`, whose last key was deleted at `revision`.
     pub fn respond_to_revokers(&mut self, id: i64, revision: i64, effects: &mut Vec<Effect<R, W>>) {
         let gone = |to| reply(to, region_response::Result::RevokeLease(RevokeLeaseResponse { revision }));
         effects.extend(self.revokers(id).into_iter().map(gone));
     }
 
-    /// `id` is gone, or remains after all. Wakes readers, and returns the work that has waited for this.
+    /// Wakes the readers of the lease `id`, which is gone or certain to remain. Returns the commands that have waited for it.
     pub fn wake(&mut self, id: i64, effects: &mut Vec<Effect<R, W>>) -> Vec<QueuedCommand<R>> {
         let readers = self.readers.remove(&id).into_iter().flatten();
         effects.extend(readers.map(|reader| Effect::Wake { reader, woken: WakeReason::Retry }));
@@ -110,7 +110,7 @@ impl<R, W> RevokeWaiters<R, W> {
         });
     }
 
-    /// What still waits when the leadership ends: work and readers.
+    /// The commands and the readers that still wait when the leadership ends.
     pub fn into_parts(self) -> (impl Iterator<Item = QueuedCommand<R>>, impl Iterator<Item = W>) {
         let Self { commands: command, readers, .. } = self;
         (command.into_values().flatten(), readers.into_values().flatten())

@@ -1,5 +1,6 @@
-//! All work that reads the keys of leases shares one budget for each turn. Between two turns, other work is evaluated and the process
-//! serves its connections. With a budget for each lease, a hundred leases that expire together would silence a store for seconds.
+//! All commands that read the keys of leases share one budget of keys for each *turn*. Between two turns, other commands are evaluated and
+//! the process serves its connections. With a budget for each lease, a hundred leases that expire together would make a store unresponsive
+//! for seconds.
 //!
 //! A revocation takes a region for lost if a page does not come in time. So pages get smaller while many wait, and revocations and the
 //! queries of clients go first in alternate turns.
@@ -11,9 +12,9 @@ use crate::pipeline::leader_state::LeaderState;
 use crate::pipeline::queue::QueuedCommand;
 use crate::pipeline::{Command, Effect, LeaseCommand};
 
-/// No more work starts in a turn in which so many keys were read. If they are not cached, that takes some 30 ms.
+/// No further command starts in a turn that has read this many keys. If the keys are not cached, reading them takes about 30 ms.
 pub const TURN_KEYS: usize = 1_024;
-/// A turn is divided among this many pages at most. Smaller ones would not be worth their requests.
+/// The maximum number of pages among which a turn is divided. Smaller pages would not be worth their requests.
 const SHARES_MAX: usize = 16;
 
 fn turn_keys() -> usize {
@@ -22,20 +23,20 @@ fn turn_keys() -> usize {
 
 #[derive(Debug, Default)]
 pub struct LeaseScanBudget {
-    /// The keys that were read in this turn.
+    /// The number of keys that were read in this turn.
     read: usize,
     /// The id of the [`Effect::Resume`] that starts the next turn, if one is requested.
     next: Option<u64>,
-    /// The ids of the work that is set aside until then, in order of arrival.
+    /// The ids of the commands that wait for the next turn, in order of arrival.
     waiting: Vec<u64>,
-    /// How much work has waited for this turn.
+    /// The number of commands that have waited for this turn.
     sharers: usize,
     /// Whether queries go before revocations in this turn.
     queries_first: bool,
 }
 
 impl LeaseScanBudget {
-    /// So many more keys were read.
+    /// Counts `keys` more keys as read in this turn.
     pub fn count(&mut self, keys: usize) {
         self.read += keys;
     }
@@ -52,7 +53,7 @@ impl LeaseScanBudget {
 }
 
 impl<R, W> Evaluator<'_, R, W> {
-    /// `head` has not started to read, and waits for the next turn.
+    /// Parks the command `head`, which has not started to read, until the next turn.
     pub fn await_turn(&mut self, head: QueuedCommand<R>) {
         let id = self.cross_term.next_id();
         self.leader_state.queue.suspend(QueuedCommand { was_parked: false, ..head }, id);

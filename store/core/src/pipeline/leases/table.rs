@@ -1,9 +1,9 @@
 //! The leases whose records belong to a region, as its leader knows them: their replicated records, and when they end, which only the
 //! leader knows (`docs/decisions/0006-leases.md`).
 //!
-//! The table contains the records as they will be when everything in flight is applied. If items are cancelled, the records are restored
+//! The table contains the records as they will be when every item in flight is applied. If items are cancelled, the records are restored
 //! from the list of changes in flight. Everything else about a lease exists only once. So a lease that is being removed stays in the table
-//! until that is applied, and meanwhile its state remains up to date. A lease's time begins when its grant is applied.
+//! until the removal is applied, and meanwhile its state remains up to date. A lease's TTL begins when its grant is applied.
 //!
 //! ```text
 //!   granted ──deadline──► due ──┬─ all keys here: one entry ────────────────────────► gone
@@ -11,11 +11,11 @@
 //!      └─┴ keep-alive
 //! ```
 //!
-//! If the keys of a lease cannot be deleted, because a region that has some does not respond, the lease makes room for others that are
-//! ending, and is tried again from time to time.
+//! If a lease's keys cannot be deleted, because one of their regions does not respond, the lease makes room for other leases that are
+//! ending, and its revocation is repeated from time to time.
 //!
-//! Every lease that is not ending has an alarm at its deadline or earlier. So a keep-alive only costs a lookup in the map, and an alarm
-//! that comes too early is set again. Alarms of leases that are ending are dropped, and set again if the end is cancelled.
+//! Every lease that is not ending has a timer at its deadline or earlier. So a keep-alive only costs a lookup in the map, and a timer that
+//! fires too early is set again. The timers of leases that are ending are dropped, and set again if the end is cancelled.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -31,24 +31,26 @@ mod retries;
 mod tests;
 mod timers;
 
-/// The maximum number of expired leases that are being revoked at once. Others follow when these are gone, so that many expiries at once do
-/// not block other writes.
+/// The maximum number of expired leases that are being revoked at once. Further leases follow when these are gone, so that many expiries at
+/// once do not block other writes.
 pub const EXPIRING_MAX: usize = 128;
-/// The minimum number of milliseconds until a lease whose keys could not be read is due again.
+/// The shortest pause in milliseconds before a lease whose keys could not be read is due again.
 const POSTPONE_MS_MIN: u64 = 1_000;
-/// The maximum.
+/// The longest pause in milliseconds before a lease whose keys could not be read is due again.
 const POSTPONE_MS_MAX: u64 = 60_000;
-/// The number of alarms that are always kept, even if their leases are gone.
+/// The number of timers that are always kept, even if their leases are gone.
 const TIMERS_MIN: usize = 1_024;
-/// How many remaining times are stored at one tick.
+/// The maximum number of leases whose remaining times are stored at one tick.
 const CHECKPOINTS_MAX: usize = 256;
-/// How many leases are checked before a planned change of leader. That happens under the region's lock, and takes half a millisecond.
+/// The maximum number of leases that are checked before a planned change of leader. The check holds the region's lock for half a
+/// millisecond.
 const UNRENEWED_CHECKS_MAX: usize = 16_384;
-/// How many remaining times are stored then.
+/// The maximum number of leases whose remaining times are stored before a planned change of leader.
 const UNRENEWED_MAX: usize = 1_024;
 
-/// A new leader gives every lease this many milliseconds in addition to its own time: one election timeout, as in etcd, because clients
-/// could not renew it meanwhile. The former leader may have answered keep-alives that nobody else knows of, for less than that (rule L4).
+/// A new leader gives every lease this many milliseconds in addition to its TTL: one election timeout, as in etcd, because clients could
+/// not renew the lease meanwhile. The former leader may have answered keep-alives that no other peer knows of, but for less than that time
+/// (rule L4).
 pub fn extension_ms() -> u64 {
     election_timing::current().timeout().as_millis() as u64
 }
@@ -63,19 +65,19 @@ pub fn checkpoint_ms() -> u64 {
 struct InFlightLeaseChange {
     seq: u64,
     id: i64,
-    /// Its record before the change.
+    /// The lease's record before the change.
     before: Option<StoredLease>,
     transition: LeaseTransition,
 }
 
-/// Whether leases expire. Clients of a closed cluster cannot renew theirs, and its keys must stay those of its source.
+/// Whether leases expire. Clients of a closed cluster cannot renew their leases, and the cluster's keys must stay those of its source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LeaseExpiry {
     #[default]
     Running,
     /// The store has not heard yet whether the cluster is closed. Time passes, but no lease ends.
     Unknown,
-    /// The cluster is closed. Afterwards, every lease has its full TTL.
+    /// The cluster is closed. When it opens, every lease gets its full TTL.
     Suspended,
 }
 
@@ -103,8 +105,8 @@ impl LeaseTable {
         table
     }
 
-    /// Adds the applied records of leases that another leader has kept until `now`, as at the start of a term (rule L4). Returns those that
-    /// are being revoked, with their ranges.
+    /// Adds the applied records of leases that another leader has kept until `now`, as at the start of a term (rule L4). Returns the leases
+    /// that are being revoked, with their ranges.
     pub fn absorb(&mut self, rows: Vec<(i64, StoredLease)>, now: u64) -> Vec<(i64, Vec<LeaseRange>)> {
         let mut revoking = Vec::new();
         for (id, row) in rows {
@@ -134,7 +136,7 @@ impl LeaseTable {
         self.leases.len()
     }
 
-    /// Whether there are none. Then this table costs nothing.
+    /// Whether the region has no leases, in which case this table costs nothing.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
@@ -155,12 +157,13 @@ impl LeaseTable {
         self.in_flight.iter().rev().find(|change| change.id == id).map(|change| change.seq)
     }
 
-    /// Whether questions about `id` have to wait until it is gone or certain to remain.
+    /// Whether queries about the lease `id` have to wait until it is gone or certain to remain.
     pub fn is_ending(&self, id: i64) -> bool {
         self.leases.get(&id).is_some_and(TrackedLease::is_ending)
     }
 
-    /// Item `seq` makes `row` the record of lease `id`; `None` removes it. Returns the row for the log.
+    /// Records that the item `seq` makes `row` the record of the lease `id`, or removes the record if `row` is `None`. Returns the row for
+    /// the log.
     pub fn set(&mut self, seq: u64, id: i64, row: Option<StoredLease>, transition: LeaseTransition) -> LeaseRow {
         let before = match (self.leases.get_mut(&id), row.clone()) {
             (Some(lease), Some(row)) => {
@@ -181,7 +184,7 @@ impl LeaseTable {
         LeaseRow { id, lease: row }
     }
 
-    /// Everything up to `seq` is applied, at `now`. Returns what has happened to which lease, in order.
+    /// Notes that every item up to `seq` is applied, at `now`. Returns what has happened to each lease, in order.
     pub fn applied(&mut self, seq: u64, now: u64) -> Vec<(i64, LeaseTransition)> {
         let mut transition = Vec::new();
         while self.in_flight.front().is_some_and(|change| change.seq <= seq) {
@@ -206,8 +209,8 @@ impl LeaseTable {
         transition
     }
 
-    /// Drops the alarms of leases that are gone, once there are more of these than of others. Otherwise they would remain until the leases
-    /// would have ended, which may take years.
+    /// Drops the timers of leases that are gone, once they outnumber the other timers. Otherwise they would remain until those leases would
+    /// have expired, which may take years.
     fn drop_stale_timers(&mut self) {
         if self.expiry_timers.len() > TIMERS_MIN + 2 * self.leases.len() {
             let leases = &self.leases;
@@ -215,8 +218,8 @@ impl LeaseTable {
         }
     }
 
-    /// Items from `first` on will certainly not happen. Returns the leases that they would have changed. If one was ending, it may not end
-    /// after all.
+    /// Undoes the items from `first` on, which will certainly not be applied. Returns the leases that they would have changed. Such a lease
+    /// may have been ending, and now remains.
     pub fn truncate(&mut self, first: u64) -> Vec<i64> {
         let mut live = Vec::new();
         while self.in_flight.back().is_some_and(|change| change.seq >= first) {
@@ -235,7 +238,7 @@ impl LeaseTable {
         live
     }
 
-    /// Renews `id` at `now`. While its grant is not applied, nobody has been told of the lease, so it counts as missing.
+    /// Renews the lease `id` at `now`. Until its grant is applied, no client knows of the lease, so it counts as missing.
     pub fn renew(&mut self, id: i64, now: u64) -> RenewOutcome {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new) else { return RenewOutcome::Gone };
         if lease.is_ending() || lease.deadline <= now && self.expiry == LeaseExpiry::Running {
@@ -253,7 +256,7 @@ impl LeaseTable {
         }
     }
 
-    /// Leases whose time is over at `now`, as many as may be revoked at once. They are due from now on.
+    /// Returns the leases that have expired at `now`, as many as may be revoked at once, and marks them as due.
     pub fn take_due(&mut self, now: u64) -> Vec<i64> {
         let mut due = Vec::new();
         while self.expiring < EXPIRING_MAX && self.expiry == LeaseExpiry::Running {
@@ -270,7 +273,7 @@ impl LeaseTable {
         due
     }
 
-    /// Lease `id` is due, but cannot be revoked at `now`. It is due again after a pause, which is as long as its time has been over, so it
+    /// Postpones the lease `id`, which is due but cannot be revoked at `now`. The pause is as long as the lease has been overdue, so it
     /// doubles each time.
     pub fn postpone(&mut self, id: i64, now: u64) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
@@ -280,13 +283,13 @@ impl LeaseTable {
         self.set_timers(id);
     }
 
-    /// Whether [`Self::take_due`] has left some behind because enough were in progress.
+    /// Whether [`Self::take_due`] has left expired leases behind, because enough revocations were in progress.
     pub fn has_due(&self, now: u64) -> bool {
         self.expiry_timers.is_due(now)
     }
 
-    /// Leases whose remaining time should be stored at `now`: they have lost more than [`checkpoint_ms`] since it was stored last, or since
-    /// they were renewed.
+    /// The leases whose remaining time should be stored at `now`, because more than [`checkpoint_ms`] have passed since it was last stored,
+    /// or since the lease was renewed.
     pub fn checkpoints(&mut self, now: u64) -> Vec<i64> {
         let mut rests = Vec::new();
         while rests.len() < CHECKPOINTS_MAX && self.expiry == LeaseExpiry::Running {
@@ -304,8 +307,8 @@ impl LeaseTable {
         rests
     }
 
-    /// Leases that have lost a third of their time at `now`, after which most clients renew them, and the seconds that are left. If there
-    /// are very many, only some are checked.
+    /// The leases that have used a third of their TTL at `now`, each with its remaining seconds. Most clients would have renewed them by
+    /// then. If there are very many leases, only some are checked.
     pub fn unrenewed(&self, now: u64) -> Vec<(i64, i64)> {
         let rest = |(id, lease): (i64, &TrackedLease)| {
             lease.ttl_to_checkpoint(now, end(0, lease.stored_ttl()) / 3).map(|rest| (id, rest))
@@ -327,7 +330,7 @@ impl LeaseTable {
         gone
     }
 
-    /// Sets the alarms of `id` that are missing, unless it is ending.
+    /// Sets the missing timers of the lease `id`, unless it is ending.
     fn set_timers(&mut self, id: i64) {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new && !lease.is_ending()) else { return };
         self.expiry_timers.set(id, lease.deadline, &mut lease.expiry_timer);

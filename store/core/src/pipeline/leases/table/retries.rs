@@ -1,20 +1,21 @@
 //! Revocations that have failed, because a region with keys of the lease does not respond. They wait for another attempt, and make room for
-//! others. The second attempt follows at the next tick, and later ones after growing pauses.
+//! other revocations. The second attempt follows at the next tick, and later ones after growing pauses.
 
 use braid_proto::pb::LeaseRange;
 
 use super::LeaseTable;
 use crate::pipeline::leases::lease::RevokeAttempt;
 
-/// How many failed revocations are repeated at once. Others follow when these succeed, or at the next tick.
+/// The maximum number of failed revocations that are repeated at once. Further ones follow when these succeed, or at the next tick.
 pub const RETRIES_MAX: usize = 16;
-/// The pause before the third attempt, in milliseconds. It doubles with each further one.
+/// The pause before the third attempt, in milliseconds. The pause doubles with each further attempt.
 const PAUSE_MS_MIN: u64 = 1_000;
 /// The longest pause: as long as an attempt takes if a region does not respond.
 const PAUSE_MS_MAX: u64 = 5_000;
 
 impl LeaseTable {
-    /// The keys of `id`, which is being revoked, could not be deleted until `now`. It waits for another attempt, and delays nobody.
+    /// Notes that an attempt to delete the keys of the lease `id` has failed at `now`. The revocation waits for another attempt, and delays
+    /// no other.
     pub fn stall(&mut self, id: i64, now: u64) {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.row.revoking && !lease.removed) else {
             return;
@@ -29,7 +30,8 @@ impl LeaseTable {
         lease.pause = (2 * lease.pause).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX);
     }
 
-    /// The keys of `id` are gone. Returns whether that took more than one attempt. If so, other failed revocations can be repeated too.
+    /// Notes that the keys of the lease `id` are gone. Returns whether that took more than one attempt, in which case other failed
+    /// revocations can be repeated too.
     pub fn unstall(&mut self, id: i64) -> bool {
         let tries = self.leases.get_mut(&id).map(|lease| std::mem::take(&mut lease.tries));
         self.retries -= usize::from(tries == Some(RevokeAttempt::Retrying));

@@ -1,5 +1,5 @@
-//! When to check leases next. Each lease has at most one alarm here, and remembers its time. An alarm that its lease does not remember was
-//! set for an earlier lease with the same id, and is ignored.
+//! When to check leases next. Each lease has at most one timer here, and remembers when it fires. A timer that its lease does not remember
+//! was set for an earlier lease with the same id, and is ignored.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -8,7 +8,7 @@ use std::collections::BinaryHeap;
 pub struct LeaseTimers(BinaryHeap<Reverse<(u64, i64)>>);
 
 impl LeaseTimers {
-    /// Sets an alarm for lease `id` at time `at`, unless it has one already. The lease remembers the time in `alarm`.
+    /// Sets a timer for the lease `id` at the time `at`, unless the lease has one already. The lease remembers the time in `alarm`.
     pub fn set(&mut self, id: i64, at: u64, alarm: &mut Option<u64>) {
         if alarm.is_none() {
             *alarm = Some(at);
@@ -20,7 +20,7 @@ impl LeaseTimers {
         self.0.peek().is_some_and(|Reverse((at, _))| *at <= now)
     }
 
-    /// Takes out the next alarm that is due at `now`: its time, and the id of the lease.
+    /// Removes the next timer that is due at `now`. Returns its time, and the id of its lease.
     pub fn take(&mut self, now: u64) -> Option<(u64, i64)> {
         if self.is_due(now) { self.0.pop().map(|Reverse(next)| next) } else { None }
     }
@@ -29,7 +29,7 @@ impl LeaseTimers {
         self.0.len()
     }
 
-    /// Keeps only the alarms that `keep` returns true for. It gets the time and the id of the lease.
+    /// Keeps only the timers for whose time and lease id `keep` returns true.
     pub fn retain(&mut self, keep: impl Fn(u64, i64) -> bool) {
         self.0.retain(|Reverse((at, id))| keep(*at, *id));
     }
