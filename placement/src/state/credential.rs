@@ -30,7 +30,7 @@ impl PlacementState {
     /// The credential that is required, or would be. Empty if authentication was never enabled.
     pub fn peer_credential(&self) -> String {
         match self.users.token_keys().last().filter(|_| self.credential.is_empty()) {
-            Some(key) => hex(sign(&key.secret, b"peer credential").as_ref()),
+            Some(key) => hex::encode(sign(&key.secret, b"peer credential")),
             None => self.credential.clone(),
         }
     }

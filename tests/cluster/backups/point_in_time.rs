@@ -185,7 +185,10 @@ fn settings_come_back_with_the_keys() {
 pub fn bucket_at(url: String) -> Vec<(String, String)> {
     let settings =
         [("ENDPOINT_URL", &url[..]), ("ACCESS_KEY_ID", KEY_ID), ("SECRET_ACCESS_KEY", "secret"), ("REGION", "here")];
-    settings.into_iter().map(|(name, value)| (format!("AWS_{name}"), value.to_owned())).collect()
+    // A bucket without TLS needs no trusted CA.
+    let no_cas = [("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "/dev/null")]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    settings.into_iter().map(|(name, value)| (format!("AWS_{name}"), value.to_owned())).chain(no_cas).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -53,7 +53,9 @@ struct BucketHttpClient(HttpClient, CustomerKey);
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         // `reqwest` takes its cryptography from the process's default. An error means that the default is set already.
-        _ = rustls::crypto::ring::default_provider().install_default();
+        #[allow(deprecated, reason = "it has no post-quantum key exchange, like the provider of braid's own ports")]
+        let provider = rustls::crypto::ring::default_provider();
+        _ = provider.install_default();
         let connect = |options: &ClientOptions| ReqwestConnector::default().connect(options);
         // The library fails on a machine without trusted CAs, although `http://` needs none. This client rejects every certificate.
         let client = connect(options).or_else(|_| connect(&options.clone().with_no_system_certificates(true)))?;
