@@ -2,9 +2,10 @@
 //!
 //! The client port begins a [`CallRecording`] with each call, and lends it to the thread while the call is polled. Services [`annotate`] in
 //! it what the call is about, and the regions' client where its time goes ([`trace`]). A call that is served, and neither slow nor
-//! sampled ([`braid_insight::load`]), allocates nothing here, and takes no lock.
+//! sampled ([`braid_insight::load`]), takes no lock here, and allocates only for a transaction with several keys.
 
 pub mod annotate;
+mod conflict;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -85,10 +86,11 @@ impl ClientLoadRecorder {
         load::weight(usage.cost(), self.requests.stride.load(Ordering::Relaxed), serial)
     }
 
-    /// Counts a sample.
-    pub fn add(&self, names: &SampleLabels<'_>, usage: &RequestUsage, weight: u64) {
+    /// Counts a sample. `other_keys` are those of a transaction, beside the one in `names`.
+    pub fn add(&self, names: &SampleLabels<'_>, other_keys: &[Bytes], usage: &RequestUsage, weight: u64) {
         let mut sketches = self.requests.sketches.lock();
         sketches.add(names, usage, weight);
+        other_keys.iter().for_each(|key| sketches.add_key(&SampleLabels { key, ..*names }, usage, weight));
         self.requests.stride.store(sketches.stride(), Ordering::Relaxed);
     }
 

@@ -58,6 +58,19 @@ impl RequestUsage {
             (false, false) => 25 * self.requests + (2 * self.keys).max(self.scan_us) + self.bytes / 256,
         }
     }
+
+    fn weighted(&self, weight: u64) -> LoadSource {
+        LoadSource {
+            cost: self.cost() * weight,
+            requests: self.requests * weight,
+            writes: u64::from(self.is_write) * weight,
+            conflicts: u64::from(self.is_conflict) * weight,
+            keys: self.keys * weight,
+            bytes: self.bytes * weight,
+            took_us: self.took_us * weight,
+            ..LoadSource::default()
+        }
+    }
 }
 
 /// What a sample is counted under. Empty names are left out.
@@ -104,16 +117,7 @@ impl LoadSketches {
 
     /// Counts a sample `weight` times.
     pub fn add(&mut self, names: &SampleLabels<'_>, usage: &RequestUsage, weight: u64) {
-        let mut load = LoadSource {
-            cost: usage.cost() * weight,
-            requests: usage.requests * weight,
-            writes: u64::from(usage.is_write) * weight,
-            conflicts: u64::from(usage.is_conflict) * weight,
-            keys: usage.keys * weight,
-            bytes: usage.bytes * weight,
-            took_us: usage.took_us * weight,
-            ..LoadSource::default()
-        };
+        let mut load = usage.weighted(weight);
         if usage.is_watch {
             self.watches.add(names.key, names.range_end, names, &load);
             // In all other lists, these are requests that clients made, and keys that they read.
@@ -126,6 +130,11 @@ impl LoadSketches {
         self.prefixes.add(prefix(names.key), b"", names, &load);
         add_figures(&mut self.total, &load);
         self.samples += 1;
+    }
+
+    /// Counts a sample that was [added](Self::add) for one more of the keys that it writes.
+    pub fn add_key(&mut self, names: &SampleLabels<'_>, usage: &RequestUsage, weight: u64) {
+        self.keys.add(names.key, b"", names, &usage.weighted(weight));
     }
 
     /// Counts a watch stream that its client has not read for `seconds`, in which `bytes` waited. See [`LoadSources::unread`].

@@ -6,13 +6,16 @@ use std::sync::Arc;
 use braid_insight::load::{RequestUsage, SampleLabels};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
-use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, RangeResponse, TxnRequest, TxnResponse};
+use braid_proto::etcd::etcdserverpb::{Compare, DeleteRangeResponse, RangeResponse, TxnRequest, TxnResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::span::txn_writes;
 use braid_store_client::trace::with_swapped;
 use bytes::Bytes;
 
-use super::ClientLoadRecorder;
+use super::{ClientLoadRecorder, conflict};
+
+/// For how many keys one transaction counts.
+const KEYS_MAX: usize = 8;
 
 thread_local! {
     static CURRENT: RefCell<Option<CallAnnotations>> = const { RefCell::new(None) };
@@ -26,6 +29,10 @@ pub(super) struct CallAnnotations {
     pub user: Option<Arc<str>>,
     pub key: Bytes,
     pub range_end: Bytes,
+    /// Further keys that a transaction puts, or that may have failed its comparison. Any of them may be the contended one.
+    other_keys: Vec<Bytes>,
+    /// The compares of a transaction that writes, unless all are of `key`.
+    compares: Vec<Compare>,
     pub request_bytes: u64,
     pub response: ResponseSize,
     pub is_write: bool,
@@ -67,6 +74,12 @@ pub fn txn(txn: &TxnRequest, bytes: usize) {
         let compared = || txn.compare.first().map(|compare| (compare.key.clone(), compare.range_end.clone()));
         (annotations.key, annotations.range_end) =
             first_keys(txn, annotations.is_write).or_else(compared).unwrap_or_default();
+        if annotations.is_write {
+            annotations.add_puts(txn);
+            if txn.compare.iter().any(|compare| compare.key != annotations.key) {
+                annotations.compares.clone_from(&txn.compare);
+            }
+        }
     });
 }
 
@@ -85,7 +98,10 @@ pub fn delete_response(answer: &DeleteRangeResponse) {
 
 pub fn txn_response(answer: &TxnResponse) {
     with(|annotations| {
-        (annotations.response, annotations.has_failed_comparison) = (ResponseSize::of_txn(answer), !answer.succeeded)
+        (annotations.response, annotations.has_failed_comparison) = (ResponseSize::of_txn(answer), !answer.succeeded);
+        if !answer.succeeded {
+            annotations.charge_failed_compare(answer);
+        }
     });
 }
 
@@ -123,6 +139,8 @@ impl CallAnnotations {
             user: None,
             key: Bytes::new(),
             range_end: Bytes::new(),
+            other_keys: Vec::new(),
+            compares: Vec::new(),
             request_bytes: 0,
             response: ResponseSize::default(),
             is_write: matches!(method, "LeaseGrant" | "LeaseRevoke"),
@@ -137,7 +155,39 @@ impl CallAnnotations {
         let client = self.meter.host();
         let user = self.user.as_deref().unwrap_or_default();
         let names = SampleLabels { client, user, method: self.method, key: &self.key, range_end: &self.range_end };
-        self.meter.add(&names, usage, weight);
+        self.meter.add(&names, &self.other_keys, usage, weight);
+    }
+
+    fn has_key(&self, key: &Bytes) -> bool {
+        self.key == key || self.other_keys.contains(key)
+    }
+
+    fn add_key(&mut self, key: &Bytes) {
+        if self.other_keys.len() + 1 < KEYS_MAX && !self.has_key(key) {
+            self.other_keys.push(key.clone());
+        }
+    }
+
+    /// Adds the keys that `txn` puts if its comparison holds.
+    fn add_puts(&mut self, txn: &TxnRequest) {
+        for op in &txn.success {
+            match &op.request {
+                Some(Request::RequestPut(put)) => self.add_key(&put.key),
+                Some(Request::RequestTxn(inner)) => self.add_puts(inner),
+                _ => {}
+            }
+        }
+    }
+
+    /// Replaces the keys by those whose compares may have failed.
+    fn charge_failed_compare(&mut self, response: &TxnResponse) {
+        let compares = std::mem::take(&mut self.compares);
+        let suspects = conflict::suspects(&compares, response, |key| self.has_key(key));
+        self.other_keys.clear();
+        if let Some((first, others)) = suspects.split_first() {
+            self.set_keys(&first.key, &first.range_end);
+            others.iter().filter(|other| other.range_end.is_empty()).for_each(|other| self.add_key(&other.key));
+        }
     }
 
     fn set_keys(&mut self, key: &Bytes, range_end: &Bytes) {
@@ -187,6 +237,7 @@ fn with<T>(change: impl FnOnce(&mut CallAnnotations) -> T) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp};
     use braid_proto::id::ClusterId;
     use tonic::Code;
 
@@ -194,6 +245,29 @@ mod tests {
     use crate::config::ProxyConfig;
     use crate::metrics::call_metrics::CallMetrics;
     use crate::request_recorder::{CallRecording, RequestRecorder};
+
+    #[test]
+    fn a_conflict_is_charged_to_the_compared_key_wherever_it_is_written() {
+        let requests = RequestRecorder::new(&ProxyConfig::new(ClusterId(1), 1, "p1"));
+        let meter = requests.meter("client:1").expect("requests are recorded");
+        let put = |key: &'static str| RequestOp {
+            request: Some(Request::RequestPut(PutRequest { key: key.into(), ..PutRequest::default() })),
+        };
+        let compare = vec![Compare { key: "count".into(), ..Compare::default() }];
+        let request = TxnRequest { compare, success: vec![put("object"), put("count")], failure: Vec::new() };
+        for succeeded in [false, false, true] {
+            let mut annotations = Some(CallAnnotations::new(Arc::clone(&meter), "Txn"));
+            enter(&mut annotations, || {
+                txn(&request, 0);
+                txn_response(&TxnResponse { succeeded, ..TxnResponse::default() });
+            });
+            let usage = RequestUsage { requests: 1, is_write: true, is_conflict: !succeeded, ..Default::default() };
+            annotations.expect("they were only lent").count(&usage);
+        }
+        let keys = requests.take().1.keys;
+        let counted: Vec<_> = keys.iter().map(|key| (&key.name[..], key.writes, key.conflicts)).collect();
+        assert_eq!(counted, [(&b"count"[..], 3, 2), (&b"object"[..], 1, 0)]);
+    }
 
     #[tokio::test]
     async fn a_discarded_call_is_not_reported_as_a_failure() {
