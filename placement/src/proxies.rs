@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_planner::RegionView;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
 use braid_proto::id::{PeerId, StoreId, Term};
@@ -23,7 +24,7 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
-    ClusterEvent, EtcdError, FullStore, ListedMember, MemberList, ProxyHeartbeatRequest, ProxyHeartbeatResponse,
+    ClusterEvent, EtcdError, FullStore, ListedMember, MemberList, Peer, ProxyHeartbeatRequest, ProxyHeartbeatResponse,
     ProxyListed, ProxyMember, Store, StoresSize,
 };
 use tokio::time::Instant;
@@ -116,6 +117,9 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
         let members = with_member_list(state.member_list(), members, context.has_peer_tls);
         (members, old_forms::write::proxy_alarms(state), state.closed_by(), crate::backup_state::is_migrating(state))
     });
+    let full = context
+        .replica
+        .read(|state| full_stores(state.present_stores().map(|record| &record.store), &leader_cache.liveness, now));
     ProxyHeartbeatResponse {
         members,
         alarms,
@@ -124,9 +128,8 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
         given_up: context.given_up_addresses(),
         leader_member,
         stores: context.replica.read(|state| stores_size(state, &leader_cache, now)),
-        full: context
-            .replica
-            .read(|state| full_stores(state.present_stores().map(|record| &record.store), &leader_cache.liveness, now)),
+        has_space_for_all: has_space_for_all(&leader_cache, &full),
+        full,
         blocked: leader_cache.quotas.blocked_prefixes(),
         is_migration,
         restoring: leader_cache.liveness.is_restoring(now),
@@ -277,6 +280,19 @@ fn stores_size(state: &PlacementState, leader_cache: &LeaderCache, now: Instant)
         }
     }
     Some(size)
+}
+
+/// Whether every region with a replica on a `full` store has a quorum that responds and has space.
+fn has_space_for_all(leader_cache: &LeaderCache, full: &[FullStore]) -> bool {
+    let map = leader_cache.map();
+    let accepts_puts = |region: &RegionView| {
+        let has_space = |peer: &&Peer| full.iter().all(|store| store.store_id != peer.store_id);
+        region.voters().filter(has_space).filter(|peer| region.responds(map, peer)).count() >= region.quorum()
+    };
+    let stores = full.iter().filter_map(|store| map.store(StoreId(store.store_id)));
+    let mut regions = stores.flat_map(|store| &store.replicas).filter_map(|id| map.region(*id));
+    full.is_empty()
+        || (full.len() < FULL_MAX && leader_cache.dispatch.complete_map().is_ok() && regions.all(accepts_puts))
 }
 
 /// Stores that report that they reject puts. An unresponsive store rejects nothing.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use braid_proto::byte_size;
 use braid_proto::id::StoreId;
 
 use super::map::StoreView;
@@ -50,7 +51,7 @@ pub struct PlannerConfig {
     pub leader_zones: Vec<String>,
     /// Names of the members that should lead placement. For members without a store in their process, whose zones are unknown.
     pub leader_members: Vec<String>,
-    /// Operations per second in the cluster from which leaders gather beside the sequencer; 0: never. Below, commit groups have few
+    /// Operations per second in the cluster from which leaders gather on few stores; 0: never. Below, commit groups have few
     /// requests anyway.
     pub gather_ops: u64,
     /// Per cent of its CPU or disk from which a store's load is spread; 0: never. Moving regions needs some of both, too.
@@ -157,13 +158,16 @@ impl PlannerConfig {
     /// # Errors
     /// What is wrong, for the administrator who set it.
     pub fn check(&self) -> Result<(), String> {
-        for (name, at_most_half) in [
-            ("merge-bytes", self.merge_bytes <= self.split_bytes / 4),
-            ("merge-keys", self.merge_keys <= self.split_keys / 4),
-        ] {
-            if !at_most_half {
+        let bytes = |bytes: u64| byte_size::whole(bytes).unwrap_or_else(|| bytes.to_string());
+        for (unit, merge, split) in
+            [("bytes", self.merge_bytes, self.split_bytes), ("keys", self.merge_keys, self.split_keys)]
+        {
+            if merge > split / 4 {
+                let [merge, quarter, split] = [merge, split / 4, split]
+                    .map(|value| if unit == "bytes" { bytes(value) } else { value.to_string() });
                 return Err(format!(
-                    "{name} must be at most a quarter of the split threshold, or merges and splits undo each other"
+                    "merge-{unit} ({merge}) must be at most a quarter of split-{unit} ({split}), or merges and splits undo each other: set \
+                     both, as in `braid admin scheduler set split-{unit}={split} merge-{unit}={quarter}`"
                 ));
             }
         }
@@ -188,7 +192,9 @@ mod tests {
             change(&mut config);
             config.check().unwrap_err()
         };
-        assert!(named(|config| config.merge_bytes = config.split_bytes / 2).contains("merge-bytes"));
+        let small = named(|config| config.split_bytes = 8 * MIB);
+        assert!(small.starts_with("merge-bytes (8MiB) must be at most a quarter of split-bytes (8MiB)"), "{small}");
+        assert!(small.ends_with("set split-bytes=8MiB merge-bytes=2MiB`"), "{small}");
         assert!(named(|config| config.order_retry_ms = config.step_ms_max).contains("step-seconds-max"));
     }
 }

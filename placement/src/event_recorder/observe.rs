@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use braid_host::explain_leader;
-use braid_planner::{Operator, OperatorStep, PlanOrigin, Planner, RegionMapChange};
+use braid_planner::{
+    EndedOperator, Operator, OperatorId, OperatorOutcome, OperatorStep, PlanOrigin, Planner, RegionMapChange,
+};
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::store_stats::Full;
@@ -60,6 +62,8 @@ struct EventObserver<'a> {
     proxies: BTreeMap<u64, Option<bool>>,
     /// The places of backups that are late.
     late: BTreeSet<String>,
+    /// The failed operators in the planner's history that have their event.
+    failed: BTreeSet<OperatorId>,
 }
 
 impl<'a> EventObserver<'a> {
@@ -73,7 +77,7 @@ impl<'a> EventObserver<'a> {
         let mut full = BTreeMap::new();
         let of_space = event_log.events(0).into_iter().filter(|event| event.kind() == Kind::StoreFull);
         full.extend(of_space.map(|event| (StoreId(event.store_id), event.is_warning)));
-        Self { event_log, term, stores, full, proxies: BTreeMap::new(), late: BTreeSet::new() }
+        Self { event_log, term, stores, full, proxies: BTreeMap::new(), late: BTreeSet::new(), failed: BTreeSet::new() }
     }
 
     fn observe(&mut self, context: &PlacementContext) {
@@ -86,11 +90,37 @@ impl<'a> EventObserver<'a> {
             self.observe_backups(state);
         });
         let planner = leader_cache.dispatch.planner();
+        self.observe_operators(planner);
         let details: Vec<_> = changes.iter().map(|(region, change)| detail(planner, *region, change)).collect();
         drop(leader_cache);
         for ((region, change), detail) in changes.into_iter().zip(details) {
             context.replica.read(|state| self.record_change(state, region, change, detail));
         }
+    }
+
+    fn observe_operators(&mut self, planner: &Planner) {
+        let failures =
+            planner.operators().history().filter_map(|EndedOperator { operator, outcome, .. }| match outcome {
+                OperatorOutcome::Failed(why) => Some((operator, why)),
+                _ => None,
+            });
+        let mut failed = BTreeSet::new();
+        for (Operator { id, plan, .. }, why) in failures {
+            failed.insert(*id);
+            if self.failed.contains(id) {
+                continue;
+            }
+            let target = plan.receivers().next();
+            let event = ClusterEvent {
+                region_id: plan.region.0,
+                store_id: target.map_or(0, |store| store.0),
+                // Schedulers repeat their splits and transfers, which often lose a race, at almost no cost.
+                is_warning: plan.by == PlanOrigin::Admin || target.is_some(),
+                ..event(self.term, Kind::OperatorFailed)
+            };
+            self.event_log.record(event, || format!("{id} on {} by {} has failed: {why}", plan.region, plan.by));
+        }
+        self.failed = failed;
     }
 
     fn observe_stores(&mut self, state: &PlacementState, liveness: &LivenessTracker, now: Instant) {
@@ -213,7 +243,10 @@ impl<'a> EventObserver<'a> {
             (_, Some(to), Some(from)) => format!("a replica of {region} has moved from {from} to {to}"),
             (_, Some(to), None) => format!("{region} has a new replica on {to}"),
             (_, None, Some(from)) => format!("the replica of {region} on {from} was removed"),
-            (RegionMapChange::Merged, None, None) => format!("{region} was merged with its neighbour"),
+            (RegionMapChange::Merged, None, None) => match detail {
+                Some(ChangeDetail::Absorbed(source)) => format!("{source} was merged into {region}"),
+                _ => format!("a neighbour was merged into {region}"),
+            },
             (_, None, None) => match detail {
                 Some(ChangeDetail::Child(child)) => format!("{region} was split, and its upper keys became {child}"),
                 _ => format!("{region} was split"),
@@ -227,6 +260,8 @@ impl<'a> EventObserver<'a> {
 enum ChangeDetail {
     /// The region that a split has created. Events never contain keys, so this is all that tells splits apart.
     Child(RegionId),
+    /// The region that a merge has ended. Unknown if an earlier placement leader ordered the merge.
+    Absorbed(RegionId),
     /// What has ordered a leader transfer. Stores know only that placement has.
     Origin(PlanOrigin),
 }
@@ -236,6 +271,12 @@ fn detail(planner: &Planner, region: RegionId, change: &RegionMapChange) -> Opti
         RegionMapChange::Split { at } => {
             let child = planner.map().at(at).filter(|child| !at.is_empty() && child.reported.region.start == *at)?;
             Some(ChangeDetail::Child(child.id()))
+        }
+        RegionMapChange::Merged => {
+            let ended = planner.operators().history().map(|ended| &ended.operator);
+            let merges = ended.chain(planner.operators().active()).filter(|one| one.plan.with == Some(region));
+            let done = merges.filter(|one| planner.map().get(one.plan.region).is_none());
+            Some(ChangeDetail::Absorbed(done.max_by_key(|one| one.id)?.plan.region))
         }
         RegionMapChange::Elected { store, cause: LeaderCause::Ordered, .. } => {
             // A change of voters also transfers the leader, without a step of its own.

@@ -149,6 +149,7 @@ fn plural(kind: Kind) -> Option<&'static str> {
         Kind::Split => Some("splits"),
         Kind::Merge => Some("merges"),
         Kind::Move => Some("replica moves"),
+        Kind::OperatorFailed => Some("failed operators; see `braid admin operator list --ended`"),
         Kind::Compaction => Some("compactions"),
         _ => None,
     }

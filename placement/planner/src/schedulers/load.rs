@@ -9,7 +9,7 @@
 //!
 //! Replicas are copied only from when a store is strained until all stores are calm. Otherwise only leaders move.
 //!
-//! There are no phases. Each pass goes by what stores report, and by what `utilisation` has concluded from that.
+//! There are no phases. Each pass goes by what stores report, and by what `utilisation` and `gathering` have concluded from that.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +23,7 @@ use crate::schedulers::copysets;
 use crate::{PlannerConfig, select_store};
 
 mod cost;
+pub(crate) mod gathering;
 mod split;
 pub(crate) mod utilisation;
 
@@ -66,7 +67,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let [most, .., least] = stores[..] else {
         return SchedulerProposal::nothing("fewer than two stores are in service, have free space and are not slow");
     };
-    let gathers = cost.gathering().map(cost::gathering_text);
+    let gathers = gathering::describe(pass.map);
     if let Some(why) = gathers.clone().filter(|_| by_work) {
         return SchedulerProposal::nothing(why);
     }
@@ -80,9 +81,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     match (found, gathers) {
         (Some(Ok(plan)), _) => SchedulerProposal::one(plan),
         (Some(Err(why)), gathers) => SchedulerProposal::waits(format!("{}; waiting: {why}", gathers.unwrap_or(differ))),
-        (None, Some(why)) => {
-            SchedulerProposal { stays: !utilisation::is_small(pass.map), ..SchedulerProposal::nothing(why) }
-        }
+        (None, Some(why)) => SchedulerProposal::nothing(why),
         (None, None) if apart <= cost.tolerated() => SchedulerProposal::nothing(differ),
         (None, None) if by_work => why_work_stays(pass, most, &differ),
         (None, None) if stores.iter().any(|to| cost.evens_leaders(most, to)) => SchedulerProposal::stays(format!(
@@ -101,7 +100,13 @@ fn why_work_stays(pass: &SchedulerPass, most: &StoreView, differ: &str) -> Sched
     if pass.map.is_wide(pass.config.replicas) && most.utilisation.is_rising(pass.now_ms) {
         return SchedulerProposal::waits(format!("{differ}; {usage}, and will be offloaded if this persists"));
     }
-    let why = format!("{differ}, and no split or move of a hot region helps; {usage}");
+    let why = match pass.config.spread_percent {
+        limit if !pass.map.balance.spreads() && most.utilisation.usage < f64::from(limit) => {
+            format!("{differ}, but {usage}, and busy regions are split and spread only from {limit} % (spread-percent)")
+        }
+        0 => format!("{differ}, but busy regions are not split and spread, because spread-percent is 0; {usage}"),
+        _ => format!("{differ}, and no split or move of a hot region helps; {usage}"),
+    };
     SchedulerProposal { stays: pass.map.balance.spreads(), ..SchedulerProposal::nothing(why) }
 }
 
@@ -119,7 +124,7 @@ pub(crate) fn left(pass: &SchedulerPass) -> RemainingMoves {
             moves += excess * regions.len() as f64;
             bytes += excess * regions.iter().map(|region| region.reported.bytes).sum::<u64>() as f64;
         } else {
-            let leaving = cost.gathering().map_or(excess, |at| f64::from(at.id != store.id));
+            let leaving = if map.gathering.is_on() { f64::from(!cost.gathers_on(store)) } else { excess };
             moves += leaving * store.planned.leaders as f64;
         }
     }
@@ -159,7 +164,14 @@ impl<'a> LoadMoveSearch<'a> {
     fn run(&mut self, stores: &[&'a StoreView]) -> PlanCandidate {
         let pass = self.pass;
         let lowest: Vec<StoreId> = stores.iter().rev().take(STORES_MAX).map(|store| store.id).collect();
-        for from in stores.iter().copied().take(STORES_MAX) {
+        let mut sources: Vec<&StoreView> =
+            stores.iter().copied().filter(|store| !self.cost.gathers_on(store)).collect();
+        if pass.map.gathering.is_on() && sources.len() > STORES_MAX {
+            // A leader that should gather may be on a store at any level.
+            let first = pass.seed() as usize % sources.len();
+            sources.rotate_left(first);
+        }
+        for from in sources.into_iter().take(STORES_MAX) {
             if pass.kind == SchedulerKind::Hot {
                 for region in owned_on(&pass, from) {
                     let partners = copysets::successors(&pass, region, from.id);
@@ -269,9 +281,28 @@ fn sender_is_busy(pass: &SchedulerPass, one: &LoadMove) -> Option<String> {
 }
 
 /// Why no leader goes to `to` yet: while replicas move, new stores have yet to get those that they will lead. An old store would only have
-/// to pass leaders on.
+/// to pass leaders on. Leaders that gather, or are being released, do not wait for that.
 pub(crate) fn new_stores_first(pass: &SchedulerPass, to: &StoreView) -> Option<String> {
+    if pass.map.gathering.is_on() || pass.map.gathering.is_releasing(pass.now_ms) {
+        return None;
+    }
     pass.map.stores().find(|store| store.planned.replicas < store.held.replicas)?;
     let is_new = |store: &&StoreView| store.leaders.is_empty() && 2 * store.replicas.len() < to.replicas.len();
     pass.map.leading().find(is_new).map(|new| format!("replicas are moving, and {} gets leaders first", new.title()))
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::id::StoreId;
+
+    use super::*;
+
+    #[test]
+    fn load_that_stays_below_the_threshold_names_that_threshold() {
+        let (mut map, config) = (RegionMap::new(Vec::new()), PlannerConfig::default());
+        map.put_store(StoreId(1), Default::default(), 1.0);
+        let pass = SchedulerPass { map: &map, config: &config, now_ms: 0, kind: SchedulerKind::Hot };
+        let said = why_work_stays(&pass, map.store(StoreId(1)).unwrap(), "load differs").message;
+        assert!(said.ends_with(&format!("only from {} % (spread-percent)", config.spread_percent)), "{said}");
+    }
 }

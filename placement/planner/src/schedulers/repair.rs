@@ -82,12 +82,13 @@ fn describe_unresponsive(pass: &SchedulerPass) -> Option<String> {
 }
 
 fn idle(pass: &SchedulerPass) -> String {
-    let under_way = pass.map.index().unhealthy.len();
-    if under_way > 0 {
-        return format!(
-            "{} not healthy, and no repair can be started now",
-            counted(under_way, "region is", "regions are")
-        );
+    let unhealthy = &pass.map.index().unhealthy;
+    let stuck = unhealthy.iter().filter(|id| pass.map.region(**id).is_none_or(|region| region.goal.is_none())).count();
+    if stuck == 0 && !unhealthy.is_empty() {
+        return format!("{} being changed by operators", counted(unhealthy.len(), "region is", "regions are"));
+    }
+    if stuck > 0 {
+        return format!("{} not healthy, and no repair can be started now", counted(stuck, "region is", "regions are"));
     }
     format!("every region has its {}", counted(pass.config.replicas, "replica", "replicas"))
 }

@@ -200,6 +200,19 @@ fn schedule_says_for_which_silent_stores_and_resting_regions_repair_and_drains_w
 }
 
 #[test]
+fn repair_does_not_call_a_region_unhealthy_because_it_is_being_moved() {
+    let mut sim = Sim::new(config(), 1);
+    sim.add_stores(1..=4);
+    sim.add_regions(1, |_, _| (vec![1, 2, 3], MIB, ReportedLoad::default()));
+    sim.planner.feed_ids(1_000_000, 100);
+    let region = sim.planner.map().region(RegionId(1)).unwrap();
+    let plan = OperatorPlan::replace(region, StoreId(3), StoreId(4), None).unwrap();
+    sim.planner.start(plan, sim.now_ms).unwrap();
+    sim.change(RegionId(1), |reported| reported.catching_up.push(PeerId(reported.region.peers[2].id)));
+    assert_eq!(proposal(&sim, SchedulerKind::Repair).message, "1 region is being changed by operators");
+}
+
+#[test]
 fn schedule_chooses_no_store_that_has_missed_heartbeats() {
     let mut sim = three(3, &["", "", "", "", ""]);
     let region = sim.planner.map().region(RegionId(1)).unwrap().clone();

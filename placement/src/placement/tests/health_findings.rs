@@ -6,7 +6,9 @@ use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::store_stats::Full;
-use braid_proto::pb::{ChangeMembersRequest, HealthRequest, RaisedAlarm, StoreSetRequest, StoreStats};
+use braid_proto::pb::{
+    ChangeMembersRequest, HealthRequest, ProxyHeartbeatRequest, RaisedAlarm, StoreSetRequest, StoreStats,
+};
 
 use super::removal::silence;
 use super::scheduling::{World, lively, paused};
@@ -224,6 +226,9 @@ async fn regions_are_named_once_most_of_their_stores_are_full() {
         let health = world.health().await;
         assert!(health.contains("add a store, start it with a larger --quota-backend-bytes, or delete"), "{health}");
         assert_eq!(health.contains("lack a majority of replicas with space"), is_majority, "{health}");
+        let beat = ProxyHeartbeatRequest { cluster_id: CLUSTER.0, member_id: 50, ..Default::default() };
+        let told = world.group.proxy_beat(beat).await;
+        assert_eq!((told.full.is_empty(), told.has_space_for_all), (false, !is_majority));
     }
     world.group.stop_all().await;
 }
