@@ -5,6 +5,7 @@
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use braid_member::cluster::Membership;
@@ -15,8 +16,10 @@ use braid_member::registration::{self, register};
 use braid_member::{InitialLayout, PlacementMember};
 use braid_placement_client::PlacementClient;
 use braid_proto::cluster_version::ClusterVersion;
-use braid_proto::id::ClusterId;
+use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::pb::StoreListRequest;
 use braid_world::world;
+use tokio::time::Instant;
 
 use super::cluster_clients::ClusterClients;
 use super::peer_port::{DeferredStore, PeerPort};
@@ -32,6 +35,8 @@ use crate::security::Security;
 
 /// Name of the only placement member and proxy.
 const NAME: &str = "dev";
+/// How long one request waits for placement to elect itself.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct DevCluster {
     args: DevArgs,
@@ -124,9 +129,20 @@ impl DevCluster {
 
     /// Opens the stores one after the other. Adds each to `stores`, so that they can be stopped even after a failure.
     async fn open_stores(&self, links: &ClusterClients, stores: &mut Vec<OpenStore>) -> Result<()> {
+        let removed = tokio::select! {
+            removed = removed_stores(&links.placement) => removed,
+            () = self.process.stop.requested() => return Ok(()),
+        };
         for number in 1..=self.stores {
             let name = format!("store-{number}");
             let mut folder = DataDir::open_without_reserve(&self.data_dir.subdir(&name)?)?;
+            if folder.registered().is_some_and(|(_, id)| removed.contains(&id)) {
+                let dir = folder.path().display();
+                tracing::info!(
+                    "{name} has been removed, and is not started; delete {dir} to add an empty store instead"
+                );
+                continue;
+            }
             let claim = claim(DataDirRole::Store, &name, self.membership.cluster_id, None);
             folder.claim(claim.clone())?;
             let ports = BoundPorts::bind_any().await.context("cannot listen on the loopback address")?;
@@ -175,7 +191,7 @@ impl DevCluster {
         };
         let proxy = ProxyPart::start(identity, &self.args.client, links, colocated, ports, &self.process);
         let result = tokio::select! {
-            () = self.announce_ready(&client_urls) => Ok(()),
+            () = self.announce_ready(&client_urls, stores.len()) => Ok(()),
             () = self.process.stop.requested() => Ok(()),
             error = peers.failed() => Err(error),
         };
@@ -184,9 +200,9 @@ impl DevCluster {
     }
 
     /// Prints the cluster's address as soon as it answers; then waits for ever.
-    async fn announce_ready(&self, urls: &[Url]) {
+    async fn announce_ready(&self, urls: &[Url], stores: usize) {
         self.process.serving().await;
-        let (url, stores, dir) = (&urls[0], self.stores, self.args.data_dir.display());
+        let (url, dir) = (&urls[0], self.args.data_dir.display());
         // The cluster can be used even if this line cannot be printed.
         _ = writeln!(
             io::stdout(),
@@ -197,6 +213,21 @@ impl DevCluster {
             _ = writeln!(io::stdout(), "The console is at {console}");
         }
         std::future::pending().await
+    }
+}
+
+/// The stores that an administrator has removed. They can never rejoin.
+async fn removed_stores(placement: &PlacementClient) -> Vec<StoreId> {
+    loop {
+        let deadline = Instant::now() + PLACEMENT_TIMEOUT;
+        match placement.store_list(StoreListRequest {}, deadline).await {
+            Ok(list) => {
+                let removed = list.stores.into_iter().filter(|state| state.state == "removed");
+                return removed.filter_map(|state| Some(StoreId(state.store?.id))).collect();
+            }
+            Err(error) => tracing::warn!(%error, "waiting for placement"),
+        }
+        tokio::time::sleep_until(deadline).await;
     }
 }
 
