@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::task_monitor::TaskMonitor;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{Revision, StoreId, Term};
 use braid_proto::pb::Compact;
@@ -149,6 +150,7 @@ pub async fn run_auto_compaction(context: &PlacementContext, mode: AutoCompactio
     }
     let begin = Instant::now();
     let mut compactor = AutoCompactor::new(mode, Duration::ZERO);
+    let monitor = TaskMonitor::new("compact the history automatically");
     let mut ticks = tokio::time::interval(tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -160,19 +162,23 @@ pub async fn run_auto_compaction(context: &PlacementContext, mode: AutoCompactio
             true => sequencer.revision,
             false => context.replica.read(|state| state.window().given),
         };
-        let Some(boundary) = compactor.tick(begin.elapsed(), newest.0) else { continue };
-        let Some(term) = context.leader_term().filter(|_| sequencer.serving) else { continue };
+        let boundary = compactor.tick(begin.elapsed(), newest.0);
+        let Some(term) = context.leader_term().filter(|_| sequencer.serving) else {
+            monitor.clear();
+            continue;
+        };
+        let Some(boundary) = boundary else { continue };
         if must_wait(context, term) {
+            monitor.clear();
             continue;
         }
         match compact(context, term, Revision(boundary)).await {
             // A client or the previous leader may have compacted at the same revision. That counts as done.
             Ok(_) | Err(CompactionFailure::Judged { error: error::COMPACTED, .. }) => {
                 compactor.compacted(boundary, begin.elapsed());
+                monitor.clear();
             }
-            Err(failed) => {
-                tracing::warn!(?failed, boundary, "automatic compaction failed; retrying with the next sample")
-            }
+            Err(failed) => _ = monitor.fail(&format_args!("{failed:?}")),
         }
     }
 }

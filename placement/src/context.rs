@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use braid_common::generation::{Generation, GenerationTracker};
+use braid_common::task_monitor::failing_tasks;
 use braid_common::version_tracker::{PeerRelease, VersionTracker};
 use braid_host::{Host, PeerHandle};
 use braid_planner::RegionMap;
@@ -334,6 +335,7 @@ impl PlacementContext {
         let has_leader = self.peer().is_some_and(|handle| !handle.peer().learner) && self.hears_leader();
         let host = self.host.get().and_then(Weak::upgrade);
         let takes_part = host.as_ref().is_some_and(|host| self.active_peer_id(host).is_some());
+        let pace = host.as_ref().map(|host| host.pace());
         let log = host.and_then(|host| host.all_replicas(Duration::MAX).pop()).unwrap_or_default();
         MemberResponse {
             peer_id,
@@ -352,6 +354,9 @@ impl PlacementContext {
             leader: self.peer().and_then(|handle| handle.leader()).map_or(0, |leader| leader.store_id),
             is_forced: self.is_forced.load(Ordering::Relaxed),
             recent_crashes: crashes::recent(),
+            failing_tasks: failing_tasks(),
+            unreachable_members: self.member_client.unreachable_from(self.member),
+            pace,
             ..self.member_dir.status()
         }
     }

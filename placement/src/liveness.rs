@@ -6,8 +6,8 @@ use std::time::Duration;
 use braid_planner::StoreAvailability;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{
-    CertificateStatus, ClientBound, ProxyHeartbeatRequest, ProxyMember, StoreHeartbeatRequest, StoreLink, StorePace,
-    StoreStats, StoreTime, StoreTimes,
+    CertificateStatus, ClientBound, FailingTask, ProxyHeartbeatRequest, ProxyMember, StoreHeartbeatRequest, StoreLink,
+    StorePace, StoreStats, StoreTime, StoreTimes,
 };
 use braid_world::world;
 use tokio::time::Instant;
@@ -59,6 +59,7 @@ struct LastStoreHeartbeat {
     dropped_below: i64,
     broken_invariants: u64,
     recent_crashes: u32,
+    failing_tasks: Vec<FailingTask>,
     certificate: Option<CertificateStatus>,
     links: Vec<StoreLink>,
     pace: StorePace,
@@ -85,6 +86,11 @@ pub struct LastProxyHeartbeat {
     pub restoring: bool,
     /// Stores that do not answer its requests.
     pub unanswering: Vec<StoreId>,
+    /// For how long the proxy has been unable to load users and roles; `None`: it has them.
+    pub lacks_users_for: Option<Duration>,
+    /// The proxy's `--max-txn-ops` and `--max-request-bytes`; 0: unknown.
+    pub txn_ops_max: u64,
+    pub request_bytes_max: u64,
     /// This was its last report: it was told to stop.
     has_stopped: bool,
     at: Instant,
@@ -195,6 +201,7 @@ impl LivenessTracker {
             has_full_report: said_all,
             dropped_below: beat.dropped_below,
             recent_crashes: beat.recent_crashes,
+            failing_tasks: beat.failing_tasks.clone(),
             broken_invariants: beat.broken_invariants,
             certificate: beat.certificate.clone(),
             links: beat.links.clone(),
@@ -338,6 +345,11 @@ impl LivenessTracker {
         self.stores.get(&store).map_or(0, |heard| heard.recent_crashes)
     }
 
+    /// The background tasks that keep failing in the process of a store, as the store reports them.
+    pub fn failing_tasks(&self, store: StoreId) -> &[FailingTask] {
+        self.stores.get(&store).map_or(&[], |heard| &heard.failing_tasks)
+    }
+
     /// Stores that a store should be in contact with but is not, as it reports itself.
     pub fn links(&self, store: StoreId) -> &[StoreLink] {
         self.stores.get(&store).map_or(&[], |heard| &heard.links)
@@ -363,6 +375,9 @@ impl LivenessTracker {
             drops_audit_records: beat.drops_audit_records,
             restoring: beat.restoring,
             unanswering: beat.unanswering_stores.iter().copied().map(StoreId).collect(),
+            lacks_users_for: beat.lacks_users_ms.map(Duration::from_millis),
+            txn_ops_max: beat.txn_ops_max,
+            request_bytes_max: beat.request_bytes_max,
             has_stopped: beat.has_stopped,
             at: now,
         };

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_common::generation::Generation;
+use braid_common::task_monitor::{TaskMonitor, failing_tasks};
 use braid_host::Host;
 use braid_host::transport::AddressBook;
 use braid_placement_client::PlacementClient;
@@ -16,6 +17,7 @@ use braid_proto::pb::{
     Domain, HeldRevisions, Holdings, LeaderlessReplica, Region, RegionEpoch, StalePeer, Store, StoreHeartbeatRequest,
     StoreHeartbeatResponse, StoreLink, StoreStats,
 };
+use braid_proto::slow_thresholds::UNREACHABLE_AFTER;
 use braid_proto::{cert_expiry, election_timing};
 use braid_store_core::pipeline::LeaseExpiry;
 use braid_world::{invariant, world};
@@ -61,8 +63,6 @@ const LEADERLESS_MAX: usize = 1_000;
 /// megabyte, and placement rejects a heartbeat that is too large.
 const LEADERLESS_BYTES: usize = 1 << 20;
 
-/// Placement is told about another store if there was silence between it and this one for this long. Restarts are shorter.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 /// Maximum number of such stores in one heartbeat. If more are missing, this store is the one that is cut off.
 const UNREACHABLE_MAX: usize = 64;
 
@@ -105,6 +105,8 @@ pub struct LeaderlessState {
     doubted: Vec<u64>,
     /// Looks for the regions on another thread. It is kept here while it runs, because a heartbeat can be interrupted.
     search: Option<JoinHandle<(Vec<LeaderlessReplica>, Holdings)>>,
+    /// Created by the first search.
+    monitor: Option<TaskMonitor>,
     /// What else the last search has found.
     holdings: Holdings,
     /// Whether placement wants a list of all replicas.
@@ -187,7 +189,8 @@ impl HeartbeatWorker {
             checks_lonely || full || self.leaderless.last_reported.is_some() || self.leaderless.wants_replica_list;
         let unled = if searches { self.leaderless().await } else { Vec::new() };
         let absorbed = self.host.absorbed(&std::mem::take(&mut self.leaderless.doubted));
-        let quotas = self.quotas.report(self.host.db(), self.reports.last_reports(), Instant::now()).await;
+        let progress = self.compaction.prefix_progress();
+        let quotas = self.quotas.report(self.host.db(), self.reports.last_reports(), progress, Instant::now()).await;
         let beat = StoreHeartbeatRequest {
             cluster_id: self.cluster_id.0,
             store_id: self.store_id.0,
@@ -199,9 +202,10 @@ impl HeartbeatWorker {
             history_floor: self.context.boundary.floor(),
             lonely,
             leaderless,
-            pace: Some(self.cpu.add_to(self.host.pace(), &self.context.busy_peak)),
+            pace: Some(self.cpu.add_to(self.host.pace(), &self.context.busy_peak, &self.context.read_time)),
             broken_invariants: invariant::count(),
             recent_crashes: braid_world::crashes::recent(),
+            failing_tasks: failing_tasks(),
             certificate,
             links: self.links(),
             unled,
@@ -259,9 +263,8 @@ impl HeartbeatWorker {
         unsafe_recovery::retire(&self.host, &response.superseded);
         self.destroy(&response.gone);
         // A watch may have seen writes that these replicas lack. So none may resume from before the recovery when they begin to serve.
-        match if response.forced.is_empty() { Ok(()) } else { self.compaction.end_history_below(response.drop_below) } {
-            Ok(()) => unsafe_recovery::execute_plan(&self.host, &response.forced),
-            Err(why) => tracing::error!(why, "cannot store the compaction that precedes a recovery; will retry"),
+        if response.forced.is_empty() || self.compaction.end_history_below(response.drop_below) {
+            unsafe_recovery::execute_plan(&self.host, &response.forced);
         }
         self.leaderless.leases.begin(response.check_leases, &self.host, &self.regions);
         if response.failed.is_empty() {
@@ -273,7 +276,7 @@ impl HeartbeatWorker {
                 self.on_loss_reported(response.has_ended_history, response.drop_below);
             }
         }
-        if let Some(prefixes) = self.quotas.on_orders(response.quotas.unwrap_or_default()) {
+        if let Some(prefixes) = self.quotas.on_orders(response.quotas.unwrap_or_default(), Instant::now()) {
             self.compaction.set_full_prefixes(prefixes);
         }
         self.notify_compaction(response.compacted, response.drop_below);
@@ -281,7 +284,7 @@ impl HeartbeatWorker {
         self.downtimes.update(response.times, Instant::now());
         if response.is_forgotten {
             self.placement.note_listed(None);
-        } else if !response.failed.is_empty() {
+        } else if !response.failed.is_empty() && *self.rejected.borrow() != response.failed {
             tracing::error!(store = %self.store_id, why = response.failed, "the placement driver rejected this store");
             self.rejected.send_replace(response.failed);
         }
@@ -293,8 +296,8 @@ impl HeartbeatWorker {
         match has_ended_history {
             Some(false) => return,
             Some(true) => {
-                if let Err(why) = self.compaction.end_history_below(revision) {
-                    return tracing::error!(why, "cannot store the compaction that follows ACCEPT-LOSS; will retry");
+                if !self.compaction.end_history_below(revision) {
+                    return;
                 }
                 let kv = self.host.db().path().to_owned();
                 if let Err(error) = lost_writes::remove_note(kv.parent().unwrap_or(&kv)) {
@@ -344,6 +347,7 @@ impl HeartbeatWorker {
             thin_ops_per_second: self.reports.unreported_load().ops(),
             thin_written_per_second: self.reports.unreported_load().bytes(),
             is_stopping: self.host.stall_detector().is_draining(),
+            new_connections_fail: self.host.stall_detector().new_connections_fail(),
         }
     }
 
@@ -390,10 +394,8 @@ impl HeartbeatWorker {
         }));
         let found = search.await;
         self.leaderless.search = None;
-        let (mut unled, holdings) = found.unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to scan for leaderless regions; will retry");
-            Default::default()
-        });
+        let monitor = self.leaderless.monitor.get_or_insert_with(|| TaskMonitor::new("scan for leaderless regions"));
+        let (mut unled, holdings) = monitor.record(found).unwrap_or_default();
         self.leaderless.holdings = holdings;
         if shorten(&mut unled) || unled.len() == LEADERLESS_MAX {
             self.leaderless.last_reported = unled.last().and_then(|last| last.region.as_ref()).map(Region::region_id);

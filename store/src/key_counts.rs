@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::{Host, at_low_priority};
+use braid_common::task_monitor::TaskMonitor;
+use braid_host::{Host, at_low_priority, is_corruption};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -20,6 +21,7 @@ const BUILDING: Duration = Duration::from_secs(1);
 /// Runs passes until `stop` is set. They take at most half of one thread's time.
 pub async fn maintain(host: Arc<Host>, regions: Arc<RegionRegistry>, mut stop: watch::Receiver<bool>) {
     let (mut rest, mut done_at) = (PAUSE, None);
+    let monitor = Arc::new(TaskMonitor::new("count the keys of a region"));
     loop {
         tokio::select! {
             biased;
@@ -30,15 +32,18 @@ pub async fn maintain(host: Arc<Host>, regions: Arc<RegionRegistry>, mut stop: w
         if state == done_at {
             continue;
         }
-        let (regions, stop, begun) = (Arc::clone(&regions), stop.clone(), Instant::now());
+        let (regions, monitor, stop, begun) =
+            (Arc::clone(&regions), Arc::clone(&monitor), stop.clone(), Instant::now());
         // An error: no thread can be started, or the pass has panicked.
-        let Ok(is_done) = at_low_priority(move || pass(&regions, &|| !*stop.borrow())).await else { continue };
+        let Ok(is_done) = at_low_priority(move || pass(&regions, &monitor, &|| !*stop.borrow())).await else {
+            continue;
+        };
         (rest, done_at) = (PAUSE.max(begun.elapsed()), state.filter(|_| is_done));
     }
 }
 
 /// Returns whether nothing is left to do until more is written or compacted.
-fn pass(regions: &RegionRegistry, goes_on: &dyn Fn() -> bool) -> bool {
+fn pass(regions: &RegionRegistry, monitor: &TaskMonitor, goes_on: &dyn Fn() -> bool) -> bool {
     let (begun, has_room) = (Instant::now(), regions.context().space.takes_puts());
     let (mut all, mut is_done) = (regions.all(), has_room);
     all.sort_by_cached_key(|region| (region.data().has_counts(), region.id().0));
@@ -55,8 +60,12 @@ fn pass(regions: &RegionRegistry, goes_on: &dyn Fn() -> bool) -> bool {
         if data.are_counts_due()
             && let Err(damage) = renew()
         {
-            // Requests that need the same data find the damage too, and have the replica replaced.
             tracing::warn!(region = %region.id(), %damage, "stopped persisting the region's key counts");
+            // Reads also fail while a replica's files are being deleted.
+            if is_corruption(&damage.0) && region.without_data().is_none() {
+                monitor.give_up(&damage);
+                regions.repair_if_corrupt(&damage.0);
+            }
             data.stop_upkeep();
         }
         is_done &= data.forget_old_changes();
@@ -84,7 +93,9 @@ mod tests {
         }
         let before = region.data().max_applied();
         store.put(1, "k", 1).await;
-        let check = || (pass(&store.regions, &|| true), region.data().has_changes_in_memory(before));
+        let check = || {
+            (pass(&store.regions, &TaskMonitor::new("count"), &|| true), region.data().has_changes_in_memory(before))
+        };
         assert_eq!([check(), check(), check()], [(false, true), (false, true), (true, false)]);
         drop(region);
         store.close().await;
@@ -99,7 +110,7 @@ mod tests {
         }
         let (db, head) = (store.host.db(), StoredKey::Counts { region: RegionId(1), part: CountsPart::Head });
         let stored_at = || {
-            pass(&store.regions, &|| true);
+            pass(&store.regions, &TaskMonitor::new("count"), &|| true);
             let head = db.get_cf(db.cf_handle(EVENTS).expect("a family"), head.encode()).expect("readable")?;
             head.last_chunk().copied().map(i64::from_be_bytes)
         };

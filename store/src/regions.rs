@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use braid_host::PeerHandle;
-use braid_proto::id::RegionId;
+use braid_host::{PeerHandle, has_quorum_without, is_corruption};
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Refusal, Region};
 use braid_rows::DB;
 
@@ -25,6 +25,22 @@ pub struct RegionRegistry {
 impl RegionRegistry {
     pub fn new(context: Arc<StoreContext>) -> Self {
         Self { context, peers: Arc::default(), holds: HeldRequests::default(), lease_pages: LeasePages::default() }
+    }
+
+    /// Starts the repair of the store if `why`, the error of a background task, means that its database is damaged. Does nothing if a
+    /// region has too few other replicas: the repair could not finish, and requests may never need the damaged block.
+    pub fn repair_if_corrupt(&self, why: &str) {
+        let is_spare = |region: &Arc<RegionPeer>| {
+            has_quorum_without(&region.handle().region().peers, StoreId(region.handle().peer().store_id))
+        };
+        let all = self.all();
+        // The repair replaces all replicas of the store, whichever of them reports the damage.
+        if let Some(region) = all.iter().min_by_key(|region| region.id())
+            && is_corruption(why)
+            && all.iter().all(is_spare)
+        {
+            region.poison(why);
+        }
     }
 
     pub fn context(&self) -> &StoreContext {

@@ -20,6 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_common::generation::Generation;
+use braid_common::task_monitor::TaskMonitor;
 use braid_host::{Host, PeerHandle, RECOVERY_JUMP};
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::{StoreId, Term};
@@ -94,7 +95,10 @@ pub fn clear_request(dir: &Path) -> io::Result<()> {
 
 fn read(dir: &Path) -> io::Result<Option<String>> {
     match fs::read_to_string(dir.join(FILE)) {
-        Ok(text) => Ok(Some(text)),
+        Ok(text) if [WANTED, DONE].contains(&text.as_str()) => Ok(Some(text)),
+        Ok(_) => Err(io::Error::other(format!(
+            "{FILE} is damaged: delete it, and set the flag only if the quorum is still lost"
+        ))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -281,8 +285,8 @@ pub(crate) async fn compensate_loss(context: &PlacementContext, term: Term) {
         return;
     }
     context.sequencer.step_down(term, String::new());
-    while let Err(error) = commit_entries(context, term).await {
-        tracing::warn!(%error, "failed to recover from lost placement log entries; will retry");
+    let monitor = TaskMonitor::new("recover from lost placement log entries");
+    while monitor.record(commit_entries(context, term).await).is_none() {
         tokio::time::sleep(PAUSE * 10).await;
     }
     context.generations.observe(context.generation());

@@ -6,11 +6,16 @@
 //!
 //! Files are deleted in order, so a few old entries pin all later files. Regions with such entries truncate everything that all peers have.
 //! What they keep for followers that are away, raft-engine writes to new files, each entry once.
+//!
+//! One unreadable entry among those makes every purge fail. The host's replicas are then rebuilt from other replicas, as after any damage.
+//! If there are too few of those, the regions that are led here truncate all entries that they can do without.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::task_monitor::TaskMonitor;
+use braid_proto::id::StoreId;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
 use crate::context::HostContext;
@@ -19,7 +24,9 @@ use crate::error::fatal;
 use crate::liveness::store_liveness::MonotonicTime;
 use crate::log::LogError;
 use crate::mailbox::TaskResult;
-use crate::tasks::LogPurgeTask;
+use crate::recovery::corruption::is_corruption_of;
+use crate::recovery::data_loss::has_quorum_without;
+use crate::tasks::{ApplyTask, LogPurgeTask};
 
 /// How often the marks of the log's syncs are saved. After a power failure they may be this old.
 const MARKS_SYNC_INTERVAL: Duration = Duration::from_secs(5);
@@ -52,6 +59,7 @@ pub(crate) struct LogPurger {
     next_sync: MonotonicTime,
     next_purge: MonotonicTime,
     next_marks: MonotonicTime,
+    monitor: TaskMonitor,
 }
 
 impl LogPurger {
@@ -62,7 +70,9 @@ impl LogPurger {
         let next_sync = now.plus(purge * (3 + (core.env.host_id % 3) as u32) / 5);
         let (next_purge, next_marks) = (next_sync.plus(purge / 10), now.plus(MARKS_SYNC_INTERVAL));
         let (truncated, pinned) = (BTreeMap::new(), Vec::new());
-        Self { core, tasks, truncated, due: now, pinned, left: 0, next_sync, next_purge, next_marks }
+        let log_dir = core.db.path().with_file_name("log");
+        let monitor = TaskMonitor::new(format!("purge the raft log in {}", log_dir.display()));
+        Self { core, tasks, truncated, due: now, pinned, left: 0, next_sync, next_purge, next_marks, monitor }
     }
 
     pub fn run(mut self) {
@@ -122,11 +132,32 @@ impl LogPurger {
         }
         if now >= self.next_purge {
             self.next_purge = now.plus(purge);
-            if let Err(error) = self.purge() {
-                tracing::warn!(%error, "failed to purge old raft log files; will retry");
+            match self.purge() {
+                Ok(()) => self.monitor.clear(),
+                Err(error) => self.on_failed_purge(&error),
             }
         }
         Some(self.idle_timeout())
+    }
+
+    /// Reports the failure, and starts the repair if the log is damaged.
+    fn on_failed_purge(&self, error: &LogError) {
+        let (core, why) = (&self.core, error.to_string());
+        // Ever more rarely, because a truncation costs every region an entry.
+        if !self.monitor.fail(&why).is_power_of_two() || !is_corruption_of(core.db.path(), &why) {
+            return;
+        }
+        let regions: Vec<_> = core.table.lock().handles().map(|handle| handle.region()).collect();
+        if regions.iter().all(|region| has_quorum_without(&region.peers, StoreId(core.env.host_id))) {
+            // The repair replaces all replicas of the host, whichever of them reports the damage.
+            if let Some(region) = regions.first() {
+                core.schedule_apply(ApplyTask::Damaged { region: region.id, why });
+            }
+            return;
+        }
+        for region in regions.iter().map(|region| region.id) {
+            core.notify_worker(region, TaskResult::ForceCompact { region, is_log_damaged: true });
+        }
     }
 
     /// Deletes old files, and has regions truncate their logs if old entries pin more files.
@@ -151,7 +182,9 @@ impl LogPurger {
             let is_long = |region: &u64| core.log.span(*region).is_some_and(|(first, last)| last - first > SHORT_LOG);
             pinned = core.log.regions().into_iter().filter(is_long).collect();
         }
-        pinned.iter().for_each(|region| core.notify_worker(*region, TaskResult::ForceCompact { region: *region }));
+        for &region in &pinned {
+            core.notify_worker(region, TaskResult::ForceCompact { region, is_log_damaged: false });
+        }
         self.pinned = pinned;
         Ok(())
     }

@@ -352,6 +352,8 @@ pub(crate) enum TaskResult {
     /// Old entries of this region pin log files.
     ForceCompact {
         region: u64,
+        /// An old entry of this or another region is unreadable.
+        is_log_damaged: bool,
     },
     Stop,
 }

@@ -362,8 +362,12 @@ impl RaftWorker {
                     self.compactions.push((region, index));
                 }
             }
-            TaskResult::ForceCompact { region } => {
-                let need = if self.core.keeps_log() { TruncateReason::PinnedFiles } else { TruncateReason::LowSpace };
+            TaskResult::ForceCompact { region, is_log_damaged } => {
+                let need = match (is_log_damaged, self.core.keeps_log()) {
+                    (true, _) => TruncateReason::Damage,
+                    (false, true) => TruncateReason::PinnedFiles,
+                    (false, false) => TruncateReason::LowSpace,
+                };
                 if let Some(peer) = self.peers.get_mut(&region) {
                     peer.maybe_truncate_log(MonotonicTime::monotonic(), &self.core.env, need);
                     self.mark_dirty(region);

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use braid_common::free_space::{self, Thresholds};
+use braid_common::task_monitor::TaskMonitor;
 use braid_host::liveness::store_liveness::{MonotonicTime, SupportTable};
 use braid_host::{DiskAllowance, Host, PeerHandle};
 use braid_proto::etcd::EMPTY_BYTES;
@@ -94,12 +95,14 @@ pub struct SpaceMonitor {
     used: AtomicU64,
     available: AtomicU64,
     capacity: AtomicU64,
+    refreshes: TaskMonitor,
 }
 
 impl SpaceMonitor {
     /// Starts without a measurement, and accepts everything.
     pub fn new(dir: PathBuf, limits: SpaceLimits) -> Self {
         Self {
+            refreshes: TaskMonitor::new(format!("read the free space of the disk of {}", dir.display())),
             dir,
             limits,
             admission: Mutex::default(),
@@ -191,13 +194,7 @@ impl SpaceMonitor {
     /// Checks the disk again. `size` is the size of this store's data.
     pub fn refresh(&self, size: DataSize) {
         let used = size.total();
-        let disk = match DiskCapacity::at(&self.dir) {
-            Ok(disk) => disk,
-            Err(error) => {
-                tracing::warn!(dir = %self.dir.display(), %error, "cannot read the free space of the data directory's disk");
-                return;
-            }
-        };
+        let Some(disk) = self.refreshes.record(DiskCapacity::at(&self.dir)) else { return };
         let reserved = self.limits.free_bytes_min + size.headroom + size.memory;
         let for_puts = DiskCapacity { available: disk.available.saturating_sub(reserved), ..disk };
         let DiskCapacity { capacity, available } = for_puts.within(self.limits.quota_bytes, used);

@@ -8,11 +8,13 @@ use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_common::free_space;
+use braid_common::task_monitor::TaskMonitor;
 use braid_host::{ASIDE, LOST, OfflineHostDir, is_corruption};
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::{Change, CopyRevision, Peer, Region, RegionEntry};
@@ -85,18 +87,20 @@ fn write(db: &DB, region: &Region, path: &Path) -> io::Result<i64> {
 
 /// Removes what has been aside for a week, beside the database in `kv`. Returns the newest of the other copies.
 pub fn remove_expired(kv: &Path, now_ms: u64) -> Vec<CopyRevision> {
-    let mut copies = Vec::new();
+    static MONITOR: LazyLock<TaskMonitor> = LazyLock::new(|| TaskMonitor::new("remove a quarantined replica"));
+    let (mut copies, mut removed) = (Vec::new(), Ok(()));
     for (name, path) in entries(&kv.with_file_name(ASIDE)) {
         let written = fs::metadata(&path).and_then(|file| file.modified());
         if written.is_ok_and(|written| written + RETENTION < UNIX_EPOCH + Duration::from_millis(now_ms)) {
             match if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) } {
                 Ok(()) => tracing::info!(name, "removed a quarantined replica after one week"),
-                Err(error) => tracing::warn!(name, %error, "failed to remove a quarantined replica"),
+                Err(error) => removed = Err(format!("{}: {error}", path.display())),
             }
         } else {
             copies.extend(parse(&name));
         }
     }
+    MONITOR.record(removed);
     copies.sort_unstable_by_key(|copy: &CopyRevision| (-copy.revision, copy.region_id));
     copies.truncate(NAMED_MAX);
     copies

@@ -11,9 +11,10 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 
 use braid_common::free_space::{NO_RESERVE, RELEASE_RESERVE, STORE};
+use braid_common::task_monitor::TaskMonitor;
 use braid_world::backoff::Backoff;
 use braid_world::world::{self, DiskBytes};
-use tracing::{error, warn};
+use tracing::error;
 
 /// Its name in the data directory. It may be deleted at any time.
 pub const FILE: &str = "RESERVE";
@@ -41,10 +42,10 @@ impl DiskReserve {
         let (dir, (stop, stopped)) = (dir.to_owned(), mpsc::channel());
         thread::Builder::new().name("reserve".to_owned()).spawn(move || {
             let (mut interval, mut was_full) = (INTERVAL, false);
+            let monitor = TaskMonitor::new(format!("reserve disk space in {}", dir.join(FILE).display()));
             while stopped.recv_timeout(interval.advance()) == Err(RecvTimeoutError::Timeout) {
-                match adjust(&dir, was_full) {
-                    Ok(is_full) => (interval, was_full) = (INTERVAL, is_full),
-                    Err(error) => warn!(%error, file = FILE, "cannot reserve disk space in the data directory"),
+                if let Some(is_full) = monitor.record(adjust(&dir, was_full)) {
+                    (interval, was_full) = (INTERVAL, is_full);
                 }
             }
         })?;

@@ -2,31 +2,34 @@
 
 use std::io;
 
+use braid_common::task_monitor::TaskMonitor;
 use braid_world::backoff::Backoff;
 use tokio::task::JoinError;
 use tokio::time::sleep;
-use tracing::warn;
 
 const BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
-/// How many writes in a row have failed.
+/// The failed writes of one file since its last successful one.
 #[derive(Debug, Default)]
-pub struct WriteRetry(u32);
+pub struct WriteRetry {
+    failures: u32,
+    monitor: Option<TaskMonitor>,
+}
 
 impl WriteRetry {
     /// Takes the result of a write of `file`. Returns whether it has succeeded.
     pub fn is_written(&mut self, file: &str, ended: Result<io::Result<()>, JoinError>) -> bool {
         let ended = ended.map_err(io::Error::other).and_then(|written| written);
-        if let Err(error) = &ended {
-            warn!(%error, file, again_in = ?BACKOFF.after(self.0), "failed to write a file in the data directory");
-        }
-        self.0 = if ended.is_ok() { 0 } else { self.0 + 1 };
-        ended.is_ok()
+        let monitor =
+            self.monitor.get_or_insert_with(|| TaskMonitor::new(format!("write {file} in the data directory")));
+        let is_written = monitor.record(ended).is_some();
+        self.failures = if is_written { 0 } else { self.failures + 1 };
+        is_written
     }
 
     /// Returns when the write is to be repeated; never if it has succeeded.
     pub async fn due(&self) {
-        match self.0 {
+        match self.failures {
             0 => std::future::pending().await,
             failures => sleep(BACKOFF.after(failures - 1)).await,
         }
@@ -49,12 +52,14 @@ mod tests {
             pauses.push(begun.elapsed().as_secs());
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
+        let failing = braid_common::task_monitor::failing_tasks();
+        assert!(failing.iter().any(|task| task.action == "write file in the data directory"), "{failing:?}");
         assert!(retry.is_written("file", Ok(Ok(()))));
         assert!(
             tokio::time::timeout(BACKOFF.longest() * 2, retry.due()).await.is_err(),
             "nothing is left to be written"
         );
         retry.is_written("file", full());
-        assert_eq!(retry.0, 1, "the pauses start again");
+        assert_eq!(retry.failures, 1, "the pauses start again");
     }
 }

@@ -29,7 +29,7 @@ fn proxy(member_id: u64) -> ProxyHeartbeatRequest {
 }
 
 impl Group {
-    async fn proxy_beat(&self, beat: ProxyHeartbeatRequest) -> ProxyHeartbeatResponse {
+    pub(super) async fn proxy_beat(&self, beat: ProxyHeartbeatRequest) -> ProxyHeartbeatResponse {
         self.ask(async |leader| {
             let answer = leader.service().proxy_heartbeat(Request::new(beat.clone())).await.expect("answered");
             let answer = answer.into_inner();
@@ -185,6 +185,24 @@ async fn clients_are_told_a_leader_that_they_find_and_the_stores_size() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn health_knows_servers_without_users_and_limits_that_differ() {
+    let group = Group::start(1).await;
+    group.register(newcomer("n1")).await;
+    let member = group.leader().await.context.member;
+    let seen = async |lacks_users_ms| {
+        group.proxy_beat(ProxyHeartbeatRequest { lacks_users_ms, txn_ops_max: 128, ..proxy(member) }).await;
+        let health = group.health().await;
+        (health.members[0].lacks_users, health.findings.iter().any(|finding| finding.kind == "users_not_loaded"))
+    };
+    assert_eq!(seen(Some(500)).await, (true, false), "it may have just started");
+    assert_eq!(seen(Some(10_000)).await, (true, true));
+    assert_eq!(seen(None).await, (false, false));
+    group.proxy_beat(ProxyHeartbeatRequest { txn_ops_max: 5_000, ..proxy(member + 50) }).await;
+    let notices = group.health().await.notices;
+    assert!(notices.iter().any(|notice| notice.text.starts_with("--max-txn-ops is 128 at x")), "{notices:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn health_knows_broken_invariants_and_watches_that_wait() {
     let mut group = Group::start(1).await;
     let store = group.register(newcomer("n1")).await.store_id;
@@ -333,4 +351,26 @@ async fn health_gives_notice_of_saturated_proxies_but_not_of_a_burst_or_a_busy_m
         assert!(text.starts_with(named) && text.ends_with(advice), "{text}");
     }
     world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_names_the_failing_tasks_of_stores_and_members_until_they_succeed() {
+    let group = Group::start(1).await;
+    let store = group.register(newcomer("disk")).await.store_id;
+    let failing = async || {
+        let found = group.health().await.findings.into_iter();
+        found.filter(|finding| finding.kind == "task_failing").map(|finding| finding.text).collect::<Vec<_>>()
+    };
+    let monitor = braid_common::task_monitor::TaskMonitor::new("sweep");
+    monitor.give_up(&"no broom");
+    let task = braid_proto::pb::FailingTask { action: "purge".to_owned(), error: "bad byte".to_owned(), seconds: 40 };
+    group.beat(StoreHeartbeatRequest { failing_tasks: vec![task], ..group.stores.full_beat(store) }).await;
+    let found = failing().await;
+    assert_eq!(found.len(), 2, "{found:?}");
+    assert!(found[0].starts_with("disk (s1) has been unable to purge for 40 s (bad byte)"), "{found:?}");
+    assert!(found[1].starts_with("placement member") && found[1].contains("(no broom)"), "{found:?}");
+
+    monitor.clear();
+    group.beat(group.stores.full_beat(store)).await;
+    assert_eq!(failing().await, [""; 0]);
 }

@@ -57,6 +57,7 @@ mod sequencer;
 mod space;
 mod standby;
 mod stores;
+mod tasks;
 mod upgrade;
 mod zones;
 
@@ -71,13 +72,14 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [HealthCheckFn; 27] = [
+const CHECKS: [HealthCheckFn; 30] = [
     calls::check,
     sequencer::check,
     alarms::check,
     members::check,
     stores::check,
     crashes::check,
+    tasks::check,
     regions::check,
     replicas::check,
     growth::check,
@@ -96,6 +98,8 @@ const CHECKS: [HealthCheckFn; 27] = [
     backups::check,
     schedulers::check,
     proxies::check,
+    proxies::check_users,
+    proxies::check_limits,
     proxies::check_credential,
     proxies::check_saturation,
     upgrade::check,
@@ -288,6 +292,8 @@ pub fn findings(
     HealthResponse {
         tolerance: super::tolerance::evaluate(context, &leader_cache, members),
         failure: recent.failing.as_ref().map(|failing| failing.most_frequent.clone()),
+        backups: backups::destinations(&cluster_view),
+        standby: standby::progress(&cluster_view),
         ..found.into_response()
     }
 }

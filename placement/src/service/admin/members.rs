@@ -7,7 +7,7 @@ use std::time::Duration;
 use braid_proto::cluster_version::Release;
 use braid_proto::election_timing;
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::{HealthResponse, MemberState, PlacementHeader, RegionReport};
+use braid_proto::pb::{HealthResponse, MemberResponse, MemberState, PlacementHeader, RegionReport};
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -33,12 +33,20 @@ pub async fn list(context: &PlacementContext) -> Vec<MemberState> {
         false => context.fetch_member_status(member.id).await,
     }));
     let (says, group) = tokio::join!(says, PlacementGroupView::at_rest(context));
+    let lacking_users = context.leader_term().map(|term| lacking_users(context, term)).unwrap_or_default();
     let state = |(member, says): (&MemberConfig, MemberStatusResult)| {
         // It may have moved since its address was configured here.
         let (peer_addr, learns) = (context.addr_of(member.id), context.is_learner(member.id));
-        MemberState { peer_addr, learns, ..group.state(member, says) }
+        MemberState { peer_addr, learns, lacks_users: lacking_users.contains(&member.id), ..group.state(member, says) }
     };
     members.iter().zip(says).map(state).collect()
+}
+
+/// The ids of the proxies that have not loaded users and roles. A server's proxy has the id of its member.
+fn lacking_users(context: &PlacementContext, term: Term) -> BTreeSet<u64> {
+    let leader_cache = context.leader_cache(term);
+    let proxies = leader_cache.liveness.proxies(Instant::now()).into_iter();
+    proxies.filter(|proxy| proxy.lacks_users_for.is_some()).map(|proxy| proxy.member.member_id).collect()
 }
 
 /// The members as their leader knows them without asking: by the group's replication, and by the heartbeats of their stores.
@@ -119,8 +127,8 @@ impl PlacementGroupView {
             Ok(says) => (votes_as(says.peer_id), lags(says.peer_id)),
             Err(_) => (self.voters.iter().any(|(id, _)| *id == member.id), false),
         };
-        let recent_crashes = says.as_ref().map_or(0, |says| says.recent_crashes);
-        let silent = says.err().unwrap_or_default();
+        let silent = says.as_ref().err().cloned().unwrap_or_default();
+        let MemberResponse { recent_crashes, failing_tasks, unreachable_members, pace, .. } = says.unwrap_or_default();
         // A member without contact to the others still believes in its last leader.
         let leads = self.leader == Some(member.id) && silent.is_empty();
         MemberState {
@@ -131,8 +139,11 @@ impl PlacementGroupView {
             leads,
             votes,
             lags,
-            learns: false,
             recent_crashes,
+            failing_tasks,
+            unreachable_members,
+            pace,
+            ..MemberState::default()
         }
     }
 }
@@ -206,8 +217,6 @@ fn listed(names: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::MemberResponse;
-
     use super::*;
 
     fn member(id: u64) -> MemberConfig {

@@ -45,6 +45,8 @@ pub enum TruncateReason {
     PinnedFiles,
     /// The same, and there is no space for entries that followers lack: they are truncated, too.
     LowSpace,
+    /// An old entry of some region is unreadable: everything that all peers have is truncated, even the last entries.
+    Damage,
 }
 
 /// The index to truncate to (inclusive), if it is worth it.
@@ -59,7 +61,8 @@ pub fn compact_index(span: LogExtent, keep: LogRetention, need: TruncateReason) 
     if need == TruncateReason::LowSpace {
         index = index.max(span.applied);
     }
-    index = index.min(span.applied).min(span.last.saturating_sub(KEPT_ENTRIES));
+    let kept = if need == TruncateReason::Damage { 0 } else { KEPT_ENTRIES };
+    index = index.min(span.applied).min(span.last.saturating_sub(kept));
     index = index.min(span.snapshot.unwrap_or(u64::MAX));
     let gain = index.saturating_sub(span.truncated);
     let bytes = span.bytes.saturating_mul(gain) / (span.last - span.truncated).max(1);

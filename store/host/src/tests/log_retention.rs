@@ -1,5 +1,7 @@
 //! What is kept in the log for a host that is away, or gets a copy.
 
+use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::Ordering;
 
 use braid_proto::id::RegionId;
@@ -7,6 +9,7 @@ use braid_proto::pb::Peer;
 use braid_scripts::rng::TestRng;
 
 use super::cluster::{Cluster, eventually, region};
+use super::kv::Event;
 use crate::{DiskAllowance, PeerChange};
 
 /// Together several times the log size from which on purges free space.
@@ -84,4 +87,40 @@ fn the_log_after_a_slow_copy_is_kept_until_its_receiver_has_caught_up() {
     drop(held);
     cluster.await_value(2, "a99", "v");
     eventually("the log is not needed any more", || is_truncated(1).then_some(()));
+}
+
+/// Damages an applied entry of the quiet region 1 in the log of the last of `hosts`, and writes to region 2 until a purge needs that entry.
+fn cluster_with_a_damaged_old_entry(hosts: &[u64]) -> Cluster {
+    const MARK: &str = "a value that is nowhere else";
+    let (cluster, victim) = (Cluster::new(hosts.len() as u64), hosts[hosts.len() - 1]);
+    cluster.create(&[region(1, "", "m", hosts), region(2, "m", "", hosts)]);
+    cluster.put(1, "a", "first");
+    cluster.await_value(victim, "a", "first");
+    cluster.put(1, "b", MARK);
+    cluster.await_value(victim, "b", MARK);
+    let path = cluster.folder(victim).join("log/0000000000000001.raftlog");
+    let at = eventually("the entry is in the file", || {
+        fs::read(&path).unwrap().windows(MARK.len()).rposition(|window| window == MARK.as_bytes())
+    });
+    fs::File::options().write(true).open(path).unwrap().write_all_at(b"A", at as u64).unwrap();
+    let value = noise();
+    (0..VALUES).for_each(|n| cluster.put(2, &format!("x{n}"), &value));
+    cluster
+}
+
+#[test]
+fn damage_that_a_purge_meets_starts_the_repair_of_the_host() {
+    let cluster = cluster_with_a_damaged_old_entry(&[1, 2, 3]);
+    let is_damaged =
+        |host| cluster.nodes[&host].kv.regions.iter().any(|region| region.events.lock().contains(&Event::Damaged));
+    eventually("the state machine hears of the damage", || is_damaged(3).then_some(()));
+    assert!(!is_damaged(1) && !is_damaged(2));
+}
+
+#[test]
+fn the_only_replica_truncates_a_damaged_entry_and_purges_again() {
+    let cluster = cluster_with_a_damaged_old_entry(&[1]);
+    let log = cluster.nodes[&1].host.log();
+    eventually("the log is purged", || (log.used_bytes() < (VALUES * VALUE_BYTES / 2) as u64).then_some(()));
+    cluster.put(1, "c", "v");
 }

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::task_monitor::TaskMonitor;
 use braid_host::Host;
 use braid_world::world;
 use tokio::sync::watch;
@@ -29,6 +30,7 @@ pub async fn run_monitor(host: Arc<Host>, context: Arc<StoreContext>, mut stop: 
     let mut compacts = (!context.boundary.compactions_wait()).then_some(true);
     // Bytes of files at the last listing, and the earliest time for the next one.
     let (mut listed, mut next_listing) = (0, Instant::now());
+    let switches = TaskMonitor::new("pause or resume RocksDB compactions");
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -57,12 +59,13 @@ pub async fn run_monitor(host: Arc<Host>, context: Arc<StoreContext>, mut stop: 
                 Ok(Ok(())) => compacts = Some(may),
                 // The setting takes effect although it cannot be stored.
                 Ok(Err(error)) if braid_rows::is_no_space(&error) => compacts = Some(may),
-                Ok(Err(error)) => {
-                    tracing::warn!(%error, may, "failed to pause or resume RocksDB compactions; will retry")
-                }
+                Ok(Err(error)) => _ = switches.fail(&error),
                 // The runtime ends.
                 Err(_) => return,
             }
+        }
+        if compacts == Some(may) {
+            switches.clear();
         }
     }
 }
