@@ -24,7 +24,7 @@ pub enum OpenError {
     /// The data in it is inconsistent or cannot be read.
     #[error(
         "{dir} is damaged ({what}): do not delete individual files; replace the directory with an intact copy \
-         or, if other servers have its data, start with an empty data directory"
+         or, if other servers have its data, start with an empty data directory; otherwise restore a backup into a new cluster"
     )]
     Damaged { dir: PathBuf, what: String },
     /// Acknowledged data is missing or cannot be read, and other replicas do not make up for it.
@@ -38,6 +38,14 @@ pub enum OpenError {
         /// Why the host does not start over with a new directory by itself.
         why: String,
     },
+    /// A placement member's database lacks rows of any age, which `ACCEPT-LOSS` does not cover.
+    #[error(
+        "{dir} has lost placement data ({what}), which may include users, quotas and settings, so the member cannot continue from it, \
+         even with ACCEPT-LOSS. Replace the directory with an intact copy. If the other placement members have a quorum, remove any \
+         ACCEPT-LOSS file and restart; if one of them is intact, start that one with --force-new-cluster; otherwise restore a backup \
+         into a new cluster with `braid restore`"
+    )]
+    RowsLost { dir: PathBuf, what: String },
     /// Written by a newer version of the program.
     #[error("{dir} was written by a newer version (format {found}, this program supports {known}): start that version")]
     Format {
@@ -92,6 +100,10 @@ impl OpenError {
         } else {
             OpenError::Damaged { dir: dir.to_owned(), what }
         }
+    }
+
+    pub(crate) fn rows_lost(dir: &Path, what: impl Into<String>) -> Self {
+        OpenError::RowsLost { dir: dir.to_owned(), what: what.into() }
     }
 
     pub(crate) fn damaged(dir: &Path, what: impl Into<String>) -> Self {

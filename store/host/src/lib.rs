@@ -84,7 +84,8 @@ pub use low_priority::{at_low_priority, blocking_at_low_priority, lower_priority
 pub use open::{OfflineHostDir, begin_use, is_used, owner};
 pub use peer_handle::{PROPOSAL_BYTES_MAX, PeerHandle, ProposalBurst, TransferCallback};
 pub use recovery::corruption::{
-    allow_restart, is_corruption, may_restart, record_corruption, restart_if_corrupt, restart_process,
+    allow_restart, corruption_advice, is_corruption, may_restart, record_corruption, restart_if_corrupt,
+    restart_process,
 };
 pub use recovery::data_loss::{ASIDE, LOST, has_quorum_without};
 pub use recovery::unsafe_recovery::{RECOVERY_JUMP, spans_recovery};

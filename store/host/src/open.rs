@@ -38,6 +38,7 @@ use crate::snapshot::{replace_data, write_normal};
 
 mod checks;
 mod offline;
+mod placement_loss;
 
 use checks::{EngineChecks, read};
 pub use offline::OfflineHostDir;
@@ -107,14 +108,20 @@ pub(crate) fn open(config: &HostConfig, machine: &dyn StateMachine) -> Result<Op
     let lock = lock(dir)?;
     let fresh = check_ident(config)?;
     data_loss::finish(dir).map_err(io)?;
-    let accepts = data_loss::accepts_loss(dir);
+    let (accepts, is_placement) = (data_loss::accepts_loss(dir), config.domain == Domain::Placement);
     if accepts && data_loss::is_set_aside(dir) {
         restore_set_aside(config, machine)?;
     }
     let engines = match open_and_check(config, machine, fresh, accepts)? {
         HostDirCheck::Intact(engines) => engines,
         HostDirCheck::Lost(loss) => {
-            data_loss::begin(config, machine, &loss)?;
+            data_loss::begin(config, machine, &loss).map_err(|error| match error {
+                // Its text would advise `ACCEPT-LOSS`.
+                OpenError::Lost { what, .. } if is_placement && placement_loss::names_table(&what) => {
+                    OpenError::rows_lost(dir, what)
+                }
+                error => error,
+            })?;
             match open_and_check(config, machine, fresh, false)? {
                 HostDirCheck::Intact(engines) => engines,
                 HostDirCheck::Lost(loss) => return Err(OpenError::damaged(dir, loss.what)),
@@ -127,7 +134,12 @@ pub(crate) fn open(config: &HostConfig, machine: &dyn StateMachine) -> Result<Op
         // The engines are open, so only the next start can set them aside.
         corruption::restart_if_corrupt(&dir.join("kv"), what);
     }
-    opened
+    opened.map_err(|error| match error {
+        OpenError::Damaged { what, .. } if is_placement && placement_loss::names_table(&what) => {
+            OpenError::rows_lost(dir, what)
+        }
+        error => error,
+    })
 }
 
 /// Repairs a directory whose engines fit together. `accepts`: a person has accepted the loss.
@@ -198,15 +210,11 @@ fn open_and_check(
         data_loss::set_log_aside(dir).map_err(|error| OpenError::io(dir, error))?;
         log = open_log(accepts);
     }
-    let mut data = database(config, machine, fresh);
-    if let Err(EngineOpenError::Lost(what)) = &data
-        && accepts
-    {
-        tracing::error!(dir = %dir.display(), what, "rebuilding the database from its readable files");
-        data_loss::note_salvage(dir, what).map_err(|error| OpenError::io(dir, error))?;
-        DB::salvage(&dir.join("kv")).map_err(|error| OpenError::engine(dir, error))?;
-        data = database(config, machine, fresh);
-    }
+    let data = match (accepts, config.domain) {
+        (true, Domain::Store) => salvaged_database(config, machine, fresh),
+        (true, Domain::Placement) => repaired_placement_database(config, machine, fresh),
+        (false, _) => verified_database(config, machine, fresh),
+    };
     let (db, states, incarnation) = match data {
         Ok(found) => found,
         Err(EngineOpenError::Failed(error)) => return Err(error),
@@ -230,7 +238,12 @@ fn open_and_check(
         data_loss::recorded_corruption(config, &states).map_err(|error| OpenError::io(dir, error))?
     };
     let (what, log) = match log {
-        Ok(log) if accepts => return Ok(HostDirCheck::Intact(Engines { db, log, states })),
+        Ok(log) if accepts => {
+            if config.domain == Domain::Placement {
+                placement_loss::verify(dir, &EngineChecks { db: &db, log: &*log }, &states)?;
+            }
+            return Ok(HostDirCheck::Intact(Engines { db, log, states }));
+        }
         Ok(log) => {
             let what = noted.or_else(|| EngineChecks { db: &db, log: &*log }.regions(&states).err());
             let what = what.or_else(|| states.iter().find_map(|(_, state)| lacks_file(&dir.join("snap"), state)));
@@ -270,6 +283,54 @@ fn database(config: &HostConfig, machine: &dyn StateMachine, fresh: bool) -> Res
     }
     let (states, incarnation) = (states(dir, &db)?, incarnation(dir, &db)?.unwrap_or(0));
     Ok((db, states, incarnation))
+}
+
+/// Like [`database`], but a database whose repair has not been verified counts as lost.
+fn verified_database(
+    config: &HostConfig,
+    machine: &dyn StateMachine,
+    fresh: bool,
+) -> Result<OpenedDatabase, EngineOpenError> {
+    let kv = config.dir.join("kv");
+    if placement_loss::is_unverified(&kv) {
+        return Err(EngineOpenError::Lost(format!("the repair of the database in {} has not succeeded", kv.display())));
+    }
+    database(config, machine, fresh)
+}
+
+/// Opens a store's database after a person has accepted the loss. It is rebuilt without its unreadable files if there are any: a damaged
+/// block would end the process as soon as an entry or a compaction needs it.
+fn salvaged_database(
+    config: &HostConfig,
+    machine: &dyn StateMachine,
+    fresh: bool,
+) -> Result<OpenedDatabase, EngineOpenError> {
+    let dir = &config.dir;
+    let readable = database(config, machine, fresh).and_then(|opened| {
+        opened.0.verify_tables().map_err(|error| OpenError::engine(dir, error))?;
+        Ok(opened)
+    });
+    let Err(EngineOpenError::Lost(what)) = &readable else { return readable };
+    tracing::error!(dir = %dir.display(), what, "rebuilding the database from its readable files");
+    data_loss::note_salvage(dir, what).map_err(|error| OpenError::io(dir, error))?;
+    DB::salvage(&dir.join("kv")).map_err(|error| OpenError::engine(dir, error))?;
+    database(config, machine, fresh)
+}
+
+/// Opens a placement member's database after a person has accepted the loss, within the limits of [`placement_loss`].
+fn repaired_placement_database(
+    config: &HostConfig,
+    machine: &dyn StateMachine,
+    fresh: bool,
+) -> Result<OpenedDatabase, EngineOpenError> {
+    let (dir, opened) = (&config.dir, verified_database(config, machine, fresh));
+    let Err(EngineOpenError::Lost(what)) = &opened else { return opened };
+    tracing::error!(dir = %dir.display(), what, "repairing the database");
+    placement_loss::repair(dir, what)?;
+    database(config, machine, fresh).map_err(|error| match error {
+        EngineOpenError::Lost(what) => OpenError::rows_lost(dir, what).into(),
+        error => error,
+    })
 }
 
 /// Puts back what was set aside, because a person wants it. Fails if new replicas have been created since, as in directories of 0.2.0.

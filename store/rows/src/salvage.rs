@@ -35,6 +35,38 @@ impl DB {
         salvage(path).map_err(|error| error.to_string())
     }
 
+    /// The name of a table file that [`Self::salvage`] could not read, if there is one.
+    ///
+    /// # Errors
+    /// If the directory cannot be read.
+    pub fn table_lost_in_salvage(path: &Path) -> io::Result<Option<String>> {
+        let lost = path.join("lost");
+        if !lost.try_exists()? {
+            return Ok(None);
+        }
+        Ok(SyncedLengths::measure(&lost, |name| name.ends_with(".sst"))?.0.into_keys().next())
+    }
+
+    /// Reads every row of the table files, and so finds damaged blocks. Takes as long as the database is large.
+    ///
+    /// # Errors
+    /// If a row cannot be read.
+    pub fn verify_tables(&self) -> Result<(), rocksdb::Error> {
+        let Some(backend) = self.files() else { return Ok(()) };
+        for family in (0..backend.names.len()).map(|at| backend.family(at)) {
+            let mut options = rocksdb::ReadOptions::default();
+            options.fill_cache(false);
+            options.set_total_order_seek(true);
+            let mut rows = backend.db.raw_iterator_cf_opt(family, options);
+            rows.seek_to_first();
+            while rows.valid() {
+                rows.next();
+            }
+            rows.status()?;
+        }
+        Ok(())
+    }
+
     /// Whether [`Self::salvage`] was interrupted, and has to be repeated before the database is used.
     pub fn is_half_salvaged(path: &Path) -> bool {
         path.join(UNFINISHED).exists()

@@ -45,8 +45,57 @@ impl WalCheck {
     /// # Errors
     /// If something is lost, which is reported as RocksDB reports corruption, or cannot be read.
     pub fn run(dir: &Path) -> Result<Self, String> {
+        Self::run_with(dir, Self::find_loss)
+    }
+
+    /// Like [`Self::run`], for a database whose manifest is lost. The oldest log that exists is taken for the first one needed.
+    ///
+    /// # Errors
+    /// If a part of the logs is lost, or cannot be read.
+    pub fn run_without_manifest(dir: &Path) -> Result<Self, String> {
+        Self::run_with(dir, |check| {
+            let now = SyncedLengths::measure(dir, is_appended)?;
+            let oldest = logs_from(&now, 0).first().map_or(0, |(number, ..)| *number);
+            check.find_loss_in_logs(&SyncedLengths::recorded(dir)?, now, oldest)
+        })
+    }
+
+    /// Whether the manifest that `CURRENT` names exists, and is valid for all that was synced.
+    ///
+    /// # Errors
+    /// If a file exists, but cannot be read.
+    pub fn has_intact_manifest(dir: &Path) -> io::Result<bool> {
+        let now = SyncedLengths::measure(dir, |name| name == "CURRENT" || is_appended(name))?;
+        if !now.0.contains_key("CURRENT") {
+            return Ok(false);
+        }
+        let name = manifest(dir)?;
+        let Some(length) = now.0.get(&name).filter(|_| name.starts_with("MANIFEST-")) else { return Ok(false) };
+        let valid = ValidPrefix::read(&dir.join(&name), |_| ())?;
+        let synced = SyncedLengths::recorded(dir)?.0.get(&name).copied();
+        Ok(match valid.precedes_corruption {
+            true => synced.is_some_and(|synced| synced <= valid.bytes),
+            false => valid.bytes > 0 && synced.is_none_or(|synced| synced <= *length),
+        })
+    }
+
+    /// Accepts the loss of what the newest synced log lacks, so that the database opens with a prefix of its writes. That would not hold
+    /// for an older log, because some column families have flushed its writes.
+    ///
+    /// # Errors
+    /// If the directory cannot be read or written.
+    pub fn accept_loss_in_newest_log(dir: &Path) -> io::Result<()> {
+        let mut synced = SyncedLengths::recorded(dir)?;
+        let Some((_, name, _)) = logs_from(&synced, 0).pop() else { return Ok(()) };
+        // RocksDB does not open without any log.
+        std::fs::File::options().create(true).append(true).open(dir.join(&name))?;
+        synced.0.insert(name, 0);
+        synced.record(dir)
+    }
+
+    fn run_with(dir: &Path, find_loss: impl FnOnce(&mut Self) -> io::Result<Option<String>>) -> Result<Self, String> {
         let mut check = Self { dir: dir.to_owned(), logs: Vec::new() };
-        match check.find_loss() {
+        match find_loss(&mut check) {
             Ok(None) => Ok(check),
             Ok(Some(what)) => Err(format!("Corruption: {}/{what}", dir.display())),
             Err(error) => Err(format!("{}: {error}", dir.display())),
@@ -119,6 +168,16 @@ impl WalCheck {
                 return Ok(Some(what));
             }
         }
+        self.find_loss_in_logs(&synced, now, first_needed)
+    }
+
+    /// Parses the logs from number `first_needed` on, and describes what they lack. `now` has their present lengths.
+    fn find_loss_in_logs(
+        &mut self,
+        synced: &SyncedLengths,
+        mut now: SyncedLengths,
+        first_needed: u64,
+    ) -> io::Result<Option<String>> {
         // RocksDB has flushed the rows of older logs, and may have deleted them since the last sync.
         for (number, name, length) in logs_from(&now, first_needed) {
             self.parse_log(number, name, length)?;
@@ -129,7 +188,7 @@ impl WalCheck {
             }
         }
         // Newest first: if a log is lost, the one before it is no longer known to be continued.
-        Ok(logs_from(&synced, first_needed).iter().rev().find_map(|(_, name, _)| synced.loss(&now, name)))
+        Ok(logs_from(synced, first_needed).iter().rev().find_map(|(_, name, _)| synced.loss(&now, name)))
     }
 
     fn parse(&self, name: &str, visit: impl FnMut(&[u8])) -> io::Result<ValidPrefix> {

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use braid_host::{DataEntry, Frozen, RegionMachine, restart_if_corrupt};
+use braid_host::{DataEntry, Frozen, RegionMachine, corruption_advice, restart_if_corrupt};
 use braid_proto::id::Term;
 use braid_proto::pb::{LoadedRows, Peer, Region};
 use braid_rows::WriteBatch;
@@ -214,7 +214,8 @@ impl RegionPeer {
 
     fn cannot_apply(&self, index: u64, damage: &Damaged) -> ! {
         restart_if_corrupt(self.data().dir(), &damage.0);
-        panic!("{}: entries up to index {index} cannot be applied: {damage}", self.id())
+        let advice = corruption_advice(self.data().dir(), &damage.0);
+        panic!("{}: entries up to index {index} cannot be applied: {damage}{advice}", self.id())
     }
 }
 

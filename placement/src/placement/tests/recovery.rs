@@ -218,6 +218,76 @@ fn damage_rows(kv: &Path) {
     }
 }
 
+/// The table file with placement's rows in a stopped member's database, after all rows were flushed.
+fn flush_rows(kv: &Path) -> std::path::PathBuf {
+    let families = DB::list_cf(&Options::default(), kv).expect("a database");
+    let db = DB::open_cf(&Options::default(), kv, families).expect("it opens");
+    let mut files = db.live_files().expect("listed").into_iter();
+    let file = files.find(|file| file.column_family_name == CF_PLACEMENT).expect("opening has flushed the rows");
+    kv.join(file.name.trim_start_matches('/'))
+}
+
+fn remove_manifests(kv: &Path) {
+    for file in std::fs::read_dir(kv).expect("a directory").map(|file| file.expect("a file")) {
+        if file.file_name().to_string_lossy().starts_with("MANIFEST-") {
+            std::fs::remove_file(file.path()).expect("removed");
+        }
+    }
+}
+
+/// The missing rows would read as defaults, such as disabled authentication.
+#[tokio::test(start_paused = true)]
+async fn the_only_member_never_continues_without_a_table_file() {
+    let truncate = |table: &Path| {
+        let bytes = std::fs::read(table).expect("a file");
+        std::fs::write(table, &bytes[..bytes.len() - 1]).expect("written");
+    };
+    for (is_removed, loses_manifest) in [(true, false), (false, false), (false, true)] {
+        let mut group = Group::start(1).await;
+        allocate(&group, 5).await;
+        group.stop(1).await;
+        let dir = group.dirs[&1].path().to_owned();
+        let table = flush_rows(&dir.join("kv"));
+        // This start records the files as they are now.
+        group.open(1).await;
+        group.stop(1).await;
+        if is_removed {
+            std::fs::remove_file(&table).expect("removed")
+        } else {
+            truncate(&table)
+        }
+        if loses_manifest {
+            remove_manifests(&dir.join("kv"));
+        }
+        // No sequence of attempts leaves a database that opens.
+        for accepts in [true, true, false, true] {
+            match accepts {
+                true => std::fs::write(dir.join("ACCEPT-LOSS"), "").expect("written"),
+                false => std::fs::remove_file(dir.join("ACCEPT-LOSS")).expect("removed"),
+            }
+            let Err(error) = group.try_open(1).await else {
+                panic!("{is_removed}, {loses_manifest}: it must be refused")
+            };
+            assert!(!accepts || error.to_string().contains("restore a backup"), "{error}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_member_rebuilds_a_lost_manifest_once_the_loss_is_accepted() {
+    let mut group = Group::start(1).await;
+    let store = group.register(newcomer("n1")).await.store_id;
+    group.stop(1).await;
+    let dir = group.dirs[&1].path().to_owned();
+    remove_manifests(&dir.join("kv"));
+    let Err(error) = group.try_open(1).await else { panic!("it must be refused") };
+    assert!(error.to_string().contains("ACCEPT-LOSS and restart"), "{error}");
+    std::fs::write(dir.join("ACCEPT-LOSS"), "").expect("written");
+    group.open(1).await;
+    assert!(group.members[&1].context.replica.read(|state| state.stores().any(|record| record.store.id == store)));
+    group.stop_all().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_member_whose_disk_has_damaged_its_rows_takes_part_anew() {
     let mut group = Group::start(3).await;

@@ -48,15 +48,27 @@ pub fn record_corruption(kv: &Path, what: &str) {
 /// would fail in the same way. The process then restarts itself, if it may.
 pub fn restart_if_corrupt(kv: &Path, what: &str) {
     record_corruption(kv, what);
-    if is_corruption_of(kv, what) && may_restart() {
+    if is_corruption_of(kv, what) {
         restart_process();
     }
+}
+
+/// What an operator can do if the process ends because of `why`, as the end of a sentence. Empty unless the database in `kv` is damaged.
+pub fn corruption_advice(kv: &Path, why: &str) -> String {
+    if !is_corruption_of(kv, why) {
+        return String::new();
+    }
+    format!(
+        "; if the next start cannot rebuild the data from other replicas, replace the data directory with an intact copy or, to accept \
+         the loss of the damaged file, create {} and restart",
+        kv.with_file_name("ACCEPT-LOSS").display()
+    )
 }
 
 /// Ends the process because `what` cannot be done with the database in `kv`. Damage is recorded.
 pub(crate) fn fatal_for_data(kv: &Path, what: fmt::Arguments<'_>, why: &str) -> ! {
     restart_if_corrupt(kv, why);
-    fatal(format_args!("{what}: {why}"))
+    fatal(format_args!("{what}: {why}{}", corruption_advice(kv, why)))
 }
 
 #[cfg(test)]

@@ -288,6 +288,29 @@ fn the_only_copy_of_a_database_that_does_not_open_stays_as_it_is() {
     cluster.put(1, "k", "again");
 }
 
+/// The database opens, so only a read finds the damage. That read may be one of an entry that every start applies again.
+#[test]
+fn accepting_the_loss_removes_a_table_file_with_a_damaged_block() {
+    let mut cluster = Cluster::new(1);
+    cluster.create(&[region(1, "", "", &[1])]);
+    cluster.put(1, "k", "v");
+    let table = {
+        let db = cluster.nodes[&1].host.db();
+        db.flush_cf(db.cf_handle(CF).unwrap()).unwrap();
+        let table = db.live_files().unwrap().into_iter().find(|file| file.column_family_name == CF).unwrap();
+        db.path().join(table.name.trim_start_matches('/'))
+    };
+    cluster.stop(1);
+    let mut bytes = fs::read(&table).unwrap();
+    bytes[0] ^= 1;
+    fs::write(&table, bytes).unwrap();
+    fs::write(cluster.folder(1).join("ACCEPT-LOSS"), "").unwrap();
+    cluster.start(1);
+    assert!(!table.exists());
+    cluster.put(1, "k", "again");
+    assert_eq!(cluster.get(1, "k").as_deref(), Some("again"));
+}
+
 #[test]
 fn a_database_that_was_found_damaged_is_made_anew_from_the_others() {
     let mut cluster = Cluster::three();
