@@ -184,16 +184,22 @@ impl DataDir {
         Ok(())
     }
 
-    /// Checks that the directory belongs to this process, and saves whatever the directory's identity did not include yet.
+    /// Checks that the directory belongs to this process, and saves whatever the directory's identity did not include yet. Adds
+    /// checksums to the files of an older release.
     pub fn claim(&mut self, claim: IdentityClaim) -> Result<&DataDirIdentity, DataDirError> {
         let identity = match &self.identity {
             Some(known) => known.admit(claim, &self.path)?,
             None => DataDirIdentity::first(claim)?,
         };
-        if self.identity.as_ref() != Some(&identity) {
+        if self.identity.as_ref() != Some(&identity) || identity::lacks_checksum(&self.path, IDENTITY_FILE)? {
             let version = self.version.lock();
             identity.clone().with_version(*version).write(&self.path).map_err(|source| self.unwritable(source))?;
             info!(folder = %self.path.display(), file = IDENTITY_FILE, "wrote the identity of the data directory");
+        }
+        if identity::lacks_checksum(&self.path, members::MEMBERS_FILE)?
+            && let Some(known_cluster) = members::load(&self.path)?
+        {
+            self.save_members(&known_cluster)?;
         }
         Ok(self.identity.insert(identity))
     }

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use braid_common::file_checksum;
 use braid_proto::pb::{MemberDirId, MemberResponse, StoredMember};
 use braid_world::durable;
 use parking_lot::Mutex;
@@ -15,6 +16,8 @@ use tokio::time::Instant;
 /// The file with the [`StoredMember`].
 const FILE: &str = "MEMBER";
 const TEMPORARY_FILE: &str = "MEMBER.tmp";
+const DAMAGE_ADVICE: &str =
+    "delete it if this is the only placement member, and otherwise start with an empty data directory";
 
 /// A member's directory. Methods that change it block on the disk, and the change is durable when they return.
 pub struct MemberDir {
@@ -34,10 +37,18 @@ impl MemberDir {
     pub fn open(dir: &Path, member: u64, drawn: u64) -> io::Result<Self> {
         durable::create_dir(dir)?;
         let stored = match fs::read(dir.join(FILE)) {
-            Ok(bytes) => StoredMember::decode(&bytes[..]).map_err(io::Error::other)?,
+            Ok(bytes) => {
+                let stored = parse(&bytes)
+                    .map_err(|error| io::Error::other(format!("it is damaged ({error}); {DAMAGE_ADVICE}")))?;
+                // Releases up to 0.6 write no checksum.
+                if bytes == stored.encode_to_vec() {
+                    write(dir, &stored)?;
+                }
+                stored
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let new = StoredMember { token: drawn, ..Default::default() };
-                durable::replace(dir, FILE, TEMPORARY_FILE, &new.encode_to_vec())?;
+                write(dir, &new)?;
                 new
             }
             Err(error) => return Err(error),
@@ -125,11 +136,23 @@ impl MemberDir {
         let mut new = stored.clone();
         change(&mut new);
         if new != *stored {
-            durable::replace(&self.dir, FILE, TEMPORARY_FILE, &new.encode_to_vec())?;
+            write(&self.dir, &new)?;
             *stored = new;
         }
         Ok(())
     }
+}
+
+fn parse(file: &[u8]) -> io::Result<StoredMember> {
+    match file_checksum::verify_message(file)? {
+        // Every record has a token.
+        [] => Err(io::Error::other("it is empty")),
+        message => StoredMember::decode(message).map_err(io::Error::other),
+    }
+}
+
+fn write(dir: &Path, stored: &StoredMember) -> io::Result<()> {
+    durable::replace(dir, FILE, TEMPORARY_FILE, &file_checksum::seal_message(&stored.encode_to_vec()))
 }
 
 #[cfg(test)]
@@ -152,6 +175,21 @@ mod tests {
         assert_eq!(again.status(), MemberResponse { member_id: 1, token: 11, company, ..Default::default() });
         fs::write(dir.path().join(FILE), b"\xff\xff\xff").expect("written");
         assert!(MemberDir::open(dir.path(), 1, 14).is_err());
+    }
+
+    #[test]
+    fn a_record_of_an_older_release_opens_and_a_damaged_one_does_not() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join(FILE);
+        fs::write(&path, StoredMember { token: 11, ..Default::default() }.encode_to_vec()).expect("written");
+        open(dir.path(), 12).mark_used().expect("written");
+        let mut bytes = fs::read(&path).expect("it exists");
+        assert_eq!(StoredMember::decode(&bytes[..]).expect("the previous release reads it").token, 11);
+        *bytes.last_mut().expect("it is not empty") ^= 1;
+        for damaged in [bytes, Vec::new()] {
+            fs::write(&path, damaged).expect("written");
+            assert!(MemberDir::open(dir.path(), 1, 14).is_err_and(|error| error.to_string().contains("is damaged")));
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::{fs, io};
 
+use braid_common::file_checksum;
 use braid_world::durable;
 
 use super::DataDir;
@@ -16,12 +17,12 @@ const TEMPORARY_FILE: &str = "guards.new";
 pub fn load(data_dir: &DataDir) -> io::Result<Vec<u8>> {
     let path = data_dir.path().join(FILE);
     let read = match data_dir.identity() {
-        Some(_) => fs::read(path),
+        Some(_) => fs::read(path).and_then(|file| Ok(file_checksum::verify_message(&file)?.to_vec())),
         None => fs::remove_file(path).map(|()| Vec::new()),
     };
     read.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) })
 }
 
 pub fn write(data_dir: &Path, contents: &[u8]) -> io::Result<()> {
-    durable::replace(data_dir, FILE, TEMPORARY_FILE, contents)
+    durable::replace(data_dir, FILE, TEMPORARY_FILE, &file_checksum::seal_message(contents))
 }

@@ -1,7 +1,7 @@
 //! The file in which a member or a store keeps the credential of peer ports, while one is required (decision 0040).
 //!
 //! Its first line is the credential, so that it can serve as a `--peer-credential-file`. The second one has the generation and the version
-//! of users from which it was taken.
+//! of users from which it was taken, and the third one a checksum.
 
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
+use braid_common::file_checksum;
 use braid_common::peer_credential::{self, CredentialTracker};
 use braid_proto::pb::PeerAccess;
 use braid_world::{durable, world};
@@ -39,6 +40,7 @@ pub fn follow(data_dir: &DataDir, tracker: &'static CredentialTracker) -> Result
 }
 
 fn parse(text: &str) -> Option<PeerAccess> {
+    file_checksum::verify_lines(text.lines()).ok()?;
     let (generation, users_version) = text.lines().nth(1)?.split_once(' ')?;
     Some(PeerAccess {
         generation: generation.parse().ok()?,
@@ -77,7 +79,8 @@ fn write(data_dir: &Path, access: &PeerAccess) -> io::Result<()> {
     // The data directory may have existed before, with wider permissions.
     fs::File::options().create(true).append(true).mode(0o600).open(data_dir.join(TEMPORARY_FILE))?;
     let text = format!("{credential}\n{} {}\n", access.generation, access.users_version);
-    durable::replace(data_dir, FILE, TEMPORARY_FILE, text.as_bytes())
+    let checksum = file_checksum::line_for(text.lines());
+    durable::replace(data_dir, FILE, TEMPORARY_FILE, (text + &checksum).as_bytes())
 }
 
 #[cfg(test)]
@@ -99,6 +102,8 @@ mod tests {
         assert_eq!(peer_credential::read(&path).as_ref(), Ok(&access.credential));
         assert_eq!(fs::metadata(&path).expect("it exists").permissions().mode() & 0o777, 0o600);
 
+        fs::write(&path, fs::read_to_string(&path).expect("it exists").replace("2 7", "2 6")).expect("written");
+        load(&data_dir).expect_err("its checksum does not match");
         fs::write(&path, "abab\n2 7\n").expect("written");
         load(&data_dir).expect_err("a damaged file must not open the port");
         write(dir.path(), &PeerAccess { is_required: false, ..access }).expect("removed");

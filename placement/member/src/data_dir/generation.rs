@@ -6,14 +6,17 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
+use braid_common::file_checksum;
 use braid_common::generation::{Generation, GenerationTracker};
+use braid_proto::cluster_version::Gate;
 use braid_world::{durable, world};
 use tokio::task::JoinSet;
 
 use super::DataDir;
+use super::version_file::SavedVersion;
 use super::write_retry::WriteRetry;
 
-/// A decimal number.
+/// A decimal number, after a checksum line.
 pub(super) const FILE: &str = "generation";
 const TEMPORARY_FILE: &str = "generation.new";
 
@@ -22,24 +25,54 @@ pub fn follow(data_dir: &DataDir, generations: &GenerationTracker) -> Result<Joi
     let path = data_dir.path().join(FILE);
     let saved = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        read => read.and_then(|text| text.trim().parse().map_err(io::Error::other)),
+        read => read.and_then(|text| parse(&text)),
     };
     let unreadable = || format!("cannot read {}; copy it from another server, or delete it", path.display());
     let saved = Generation(saved.with_context(unreadable)?);
     generations.follow(saved);
     let mut task = JoinSet::new();
-    task.spawn(persist(Arc::from(data_dir.path()), saved, generations.clone()));
+    task.spawn(persist(Arc::from(data_dir.path()), data_dir.version.clone(), saved, generations.clone()));
     Ok(task)
 }
 
-async fn persist(data_dir: Arc<Path>, mut saved: Generation, generations: GenerationTracker) {
+fn parse(text: &str) -> io::Result<u64> {
+    file_checksum::verify_lines(text.lines())?;
+    let number: String = text.lines().filter(|line| !file_checksum::is_checksum_line(line)).collect();
+    number.trim().parse().map_err(io::Error::other)
+}
+
+/// The contents of the file. Only with `has_checksum` are they more than the number.
+fn encode(generation: Generation, has_checksum: bool) -> String {
+    let text = format!("{}\n", generation.0);
+    if has_checksum { file_checksum::seal_text(&text) } else { text }
+}
+
+async fn persist(data_dir: Arc<Path>, version: SavedVersion, mut saved: Generation, generations: GenerationTracker) {
     let mut retry = WriteRetry::default();
     loop {
         let (to, newest) = (Arc::clone(&data_dir), generations.after(saved).await);
-        let write = move || durable::replace(&to, FILE, TEMPORARY_FILE, format!("{}\n", newest.0).as_bytes());
+        let version = version.clone();
+        let write = move || {
+            // 0.6.0 reads nothing but the number.
+            let has_checksum = version.lock().version.allows(Gate::Since0_7);
+            durable::replace(&to, FILE, TEMPORARY_FILE, encode(newest, has_checksum).as_bytes())
+        };
         match retry.is_written(FILE, world::off_thread(write).await) {
             true => saved = newest,
             false => retry.due().await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_forms_are_read_and_a_changed_digit_is_noticed() {
+        let [plain, sealed] = [false, true].map(|has_checksum| encode(Generation(7_000_000_001), has_checksum));
+        assert_eq!(plain, "7000000001\n");
+        assert_eq!([parse(&plain).unwrap(), parse(&sealed).unwrap()], [7_000_000_001; 2]);
+        parse(&sealed.replace("7000000001", "7100000001")).expect_err("its checksum does not match");
     }
 }

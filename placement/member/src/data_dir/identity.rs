@@ -1,6 +1,7 @@
 //! `identity.toml`: states what a data directory belongs to.
 //!
-//! Read at every start. Replaced atomically (temporary file, fsync, rename, fsync of the directory).
+//! Read at every start. Replaced atomically (temporary file, fsync, rename, fsync of the directory). The first line is a checksum of the
+//! others, except for `store-id`: operators delete and restore that line, and the store's own `IDENT` confirms it.
 //!
 //! | Format | Has | Opened by |
 //! |---|---|---|
@@ -11,6 +12,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use braid_common::file_checksum;
 use braid_common::version_tracker::VersionState;
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::{ClusterId, StoreId};
@@ -146,6 +148,12 @@ pub enum IdentityError {
     )]
     Damaged { path: PathBuf, what: String },
     #[error(
+        "{path} is damaged ({what}); copy it from another member; if there is none, delete it, and start with the --initial-cluster and \
+         --initial-cluster-token of the first start",
+        path = path.display()
+    )]
+    DamagedMembers { path: PathBuf, what: String },
+    #[error(
         "the data directory {path} has format {found}, this braid supports {FORMAT}; start it with the newer version that created it",
         path = path.display()
     )]
@@ -217,6 +225,7 @@ impl DataDirIdentity {
         if let Some(min_release) = min_release.filter(|oldest| *oldest > Release::CURRENT) {
             return Err(IdentityError::Closed { path: data_dir.to_owned(), min_release });
         }
+        file_checksum::verify_lines(checked_lines(text)).map_err(|error| damaged(error.to_string()))?;
         let identity: Self = table.try_into().map_err(|error: toml::de::Error| damaged(one_line(&error)))?;
         match identity.clone().with_version(identity.version()) == identity {
             true => Ok(identity),
@@ -330,9 +339,20 @@ impl DataDirIdentity {
 
     /// Writes the identity to `data_dir` atomically.
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
-        let text = toml::to_string(self).map_err(io::Error::other)?;
-        durable::replace(data_dir, IDENTITY_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
+        let text = format!("{HEADER}{}", toml::to_string(self).map_err(io::Error::other)?);
+        let checksum = file_checksum::line_for(checked_lines(&text));
+        durable::replace(data_dir, IDENTITY_FILE, TEMPORARY_FILE, (checksum + &text).as_bytes())
     }
+}
+
+/// The lines of the file that its checksum covers.
+fn checked_lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter(|line| !line.is_empty() && !line.starts_with("store-id"))
+}
+
+/// Whether the text file `name` in `data_dir` exists without a checksum, as releases up to 0.6 have written it.
+pub(super) fn lacks_checksum(data_dir: &Path, name: &str) -> Result<bool, IdentityError> {
+    Ok(read_text(&data_dir.join(name))?.is_some_and(|text| !text.lines().any(file_checksum::is_checksum_line)))
 }
 
 /// The text of a file; `None` if it does not exist.

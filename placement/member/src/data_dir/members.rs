@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use braid_common::file_checksum;
 use braid_host::transport::AddressBook;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
@@ -55,10 +56,11 @@ struct StoredMember {
 pub fn load(data_dir: &Path) -> Result<Option<KnownCluster>, IdentityError> {
     let path = data_dir.join(MEMBERS_FILE);
     let Some(text) = read_text(&path)? else { return Ok(None) };
-    parse(&text).map(Some).map_err(|what| IdentityError::Damaged { path, what })
+    parse(&text).map(Some).map_err(|what| IdentityError::DamagedMembers { path, what })
 }
 
 fn parse(text: &str) -> Result<KnownCluster, String> {
+    file_checksum::verify_lines(text.lines()).map_err(|error| error.to_string())?;
     let stored: MembersFile = toml::from_str(text).map_err(|error| one_line(&error))?;
     let known = |member: StoredMember| -> Result<KnownMember, String> {
         let url: Url = member.url.parse().map_err(|error| format!("{error}"))?;
@@ -98,7 +100,12 @@ pub fn write(data_dir: &Path, known_cluster: &KnownCluster) -> io::Result<()> {
         members,
     };
     let text = toml::to_string(&stored).map_err(io::Error::other)?;
-    durable::replace(data_dir, MEMBERS_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
+    durable::replace(
+        data_dir,
+        MEMBERS_FILE,
+        TEMPORARY_FILE,
+        file_checksum::seal_text(&format!("{HEADER}{text}")).as_bytes(),
+    )
 }
 
 /// Writes down who the members are and where `book` has them, each time that changes, for as long as it is polled, and again where
@@ -170,6 +177,19 @@ mod tests {
         fs::write(data_dir.path().join(MEMBERS_FILE), "cluster-id = 5").expect("written");
         let error = load(data_dir.path()).expect_err("damaged").to_string();
         assert!(error.contains("members.toml is damaged") && error.lines().count() == 1, "{error}");
+    }
+
+    #[test]
+    fn no_flipped_bit_changes_the_members() {
+        let data_dir = tempfile::tempdir().expect("a directory");
+        write(data_dir.path(), &roster()).expect("written");
+        let bytes = fs::read(data_dir.path().join(MEMBERS_FILE)).expect("it exists");
+        for bit in 0..bytes.len() * 8 {
+            let mut damaged = bytes.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            let read = String::from_utf8(damaged).ok().and_then(|text| parse(&text).ok());
+            assert!(read.is_none_or(|read| read == roster()), "bit {bit}");
+        }
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::file_checksum;
 use braid_placement_client::PlacementClient;
 use braid_world::{durable, world};
 
@@ -27,11 +28,11 @@ pub struct SavedEndpoints {
 }
 
 impl SavedEndpoints {
-    /// Reads what is saved in `data_dir`. Damaged lines are skipped.
+    /// Reads what is saved in `data_dir`. Fails if the checksum does not match; without one, damaged lines are skipped.
     pub fn load(data_dir: &Path) -> io::Result<Self> {
         match fs::read_to_string(data_dir.join(FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            read => read.map(|text| Self::parse(&text)),
+            read => read.and_then(|text| file_checksum::verify_lines(text.lines()).map(|_| Self::parse(&text))),
         }
     }
 
@@ -46,7 +47,7 @@ impl SavedEndpoints {
     fn write(&self, data_dir: &Path) -> io::Result<()> {
         let port = self.port.iter().map(|port| format!("port {port}\n"));
         let text: String = port.chain(self.members.iter().map(|member| format!("member {member}\n"))).collect();
-        durable::replace(data_dir, FILE, TEMPORARY_FILE, text.as_bytes())
+        durable::replace(data_dir, FILE, TEMPORARY_FILE, file_checksum::seal_text(&text).as_bytes())
     }
 }
 
@@ -79,6 +80,9 @@ mod tests {
         let contacts = SavedEndpoints { port: Some(2390), members: vec!["a:1".to_owned(), "[::1]:2".to_owned()] };
         contacts.write(data_dir.path()).expect("written");
         assert_eq!(SavedEndpoints::load(data_dir.path()).expect("readable"), contacts);
+        let saved = fs::read_to_string(data_dir.path().join(FILE)).expect("it exists");
+        fs::write(data_dir.path().join(FILE), saved.replace("port 2390", "port 2380")).expect("written");
+        SavedEndpoints::load(data_dir.path()).expect_err("its checksum does not match");
         fs::write(data_dir.path().join(FILE), "port many\nmember a\nwhat").expect("written");
         assert_eq!(SavedEndpoints::load(data_dir.path()).expect("readable"), SavedEndpoints::default());
     }

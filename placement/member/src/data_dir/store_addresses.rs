@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use braid_common::file_checksum;
 use braid_host::transport::AddressBook;
 use braid_proto::pb::Domain;
 use braid_world::world;
@@ -19,7 +20,11 @@ const TEMPORARY_FILE: &str = "neighbours.new";
 
 /// Adds the addresses saved in `data_dir` to `book`.
 pub fn load(data_dir: &Path, book: &AddressBook) {
-    let text = match fs::read_to_string(data_dir.join(FILE)) {
+    let verified = |text: String| -> io::Result<String> {
+        file_checksum::verify_lines(text.lines())?;
+        Ok(text)
+    };
+    let text = match fs::read_to_string(data_dir.join(FILE)).and_then(verified) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return,
         Err(error) => {
@@ -53,7 +58,7 @@ pub async fn persist_changes(data_dir: Arc<Path>, book: AddressBook) {
 
 fn write(data_dir: &Path, lines: &str) -> io::Result<()> {
     let temporary = data_dir.join(TEMPORARY_FILE);
-    fs::write(&temporary, lines)?;
+    fs::write(&temporary, file_checksum::seal_text(lines))?;
     fs::rename(temporary, data_dir.join(FILE))
 }
 
@@ -74,6 +79,11 @@ mod tests {
         let book = AddressBook::default();
         load(data_dir.path(), &book);
         assert_eq!(book.all(Domain::Store), [(3, Arc::from("10.0.0.3:2380"))]);
+
+        let (path, book) = (data_dir.path().join(FILE), AddressBook::default());
+        fs::write(&path, fs::read_to_string(&path).expect("it exists").replace("0.3:", "0.2:")).expect("written");
+        load(data_dir.path(), &book);
+        assert!(book.all(Domain::Store).is_empty(), "its checksum does not match");
     }
 
     #[tokio::test]

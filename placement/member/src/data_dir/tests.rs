@@ -182,3 +182,21 @@ fn a_full_disk_is_said_before_anything_is_written() {
     );
     assert!(check_space(Path::new("/data"), free_space::RESTART, free_space::RESTART).is_ok());
 }
+
+#[test]
+fn an_identity_of_an_older_release_gets_a_checksum_that_allows_only_edits_of_the_store_id() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join(IDENTITY_FILE);
+    let old = "format = 1\nrole = \"store\"\nname = \"s1\"\ncluster-id = \"00000000000000c7\"\nstore-id = 4\n";
+    fs::write(&path, old).expect("written");
+    let claim = IdentityClaim::new(identity::DataDirRole::Store, "s1");
+    DataDir::open_without_reserve(dir.path()).expect("it opens").claim(claim).expect("it is its own");
+    let sealed = fs::read_to_string(&path).expect("it exists");
+    assert!(sealed.strip_suffix(old).is_some_and(|head| head.lines().all(|line| line.starts_with('#'))), "{sealed}");
+
+    fs::write(&path, sealed.replace("store-id = 4\n", "")).expect("written");
+    assert_eq!(DataDir::open_without_reserve(dir.path()).expect("it opens").registered(), None);
+    fs::write(&path, sealed.replace("0000c7\"", "0000c6\"")).expect("written");
+    let error = DataDir::open_without_reserve(dir.path()).expect_err("it is damaged").to_string();
+    assert!(error.contains("identity.toml is damaged (its checksum does not match)"), "{error}");
+}

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
+use braid_common::file_checksum;
 use braid_proto::id::StoreId;
 use braid_proto::pb::Region;
 use braid_world::durable;
@@ -42,7 +43,11 @@ pub(crate) struct Fence {
 impl Fences {
     pub fn open(dir: &Path, host: StoreId, regions: &[StoredRegion]) -> io::Result<Self> {
         let fences = match fs::read(dir.join(FILE)) {
-            Ok(bytes) => Self::decode(&*bytes).map_err(|error| io::Error::other(format!("{FILE}: {error}")))?,
+            Ok(bytes) => Self::parse(&bytes).map_err(|error| {
+                io::Error::other(format!(
+                    "{FILE} is damaged ({error}): delete it, create the file ACCEPT-LOSS, and restart"
+                ))
+            })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(error),
         };
@@ -50,6 +55,10 @@ impl Fences {
             return Ok(fences);
         }
         fs::remove_file(dir.join(FILE)).map(|()| Self::default())
+    }
+
+    fn parse(file: &[u8]) -> io::Result<Self> {
+        Self::decode(file_checksum::verify_message(file)?).map_err(io::Error::other)
     }
 
     /// Fences every peer that is not the only one of its region, and the peers that splits in their logs will create.
@@ -65,7 +74,7 @@ impl Fences {
             });
             read.map_err(|error| io::Error::other(error.to_string()))?;
         }
-        durable::replace(dir, FILE, "FENCED.new", &self.encode_to_vec())
+        durable::replace(dir, FILE, "FENCED.new", &file_checksum::seal_message(&self.encode_to_vec()))
     }
 
     /// Whether the peer of `region` on `host` is fenced.
