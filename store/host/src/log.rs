@@ -180,7 +180,7 @@ impl EngineLog {
         let io = |error| EngineOpenError::Failed(OpenError::io(dir, error));
         durable::create_dir(dir).map_err(io)?;
         let disk = LogFileSystem::new(dir, lenient).map_err(io)?;
-        if let Some(what) = disk.shortened().map_err(io)? {
+        if let Some(what) = disk.shortened().map_err(io)?.or(disk.damaged_header().map_err(io)?) {
             return Err(EngineOpenError::Lost(what));
         }
         let target_file_size = (purge_bytes / 8).clamp(1 << 20, 64 << 20);

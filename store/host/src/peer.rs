@@ -135,6 +135,11 @@ pub(crate) struct RaftPeer {
     proposals: ProposalQueue,
     /// Bytes of entries that the apply thread has not confirmed yet; 0 if it has applied everything it was given.
     apply_bytes: usize,
+    /// The highest index that this process has passed to the apply thread; 0: none.
+    scheduled_index: u64,
+    /// Whether the last pass has left committed entries in the log, because the apply thread is behind. The peer must not campaign then:
+    /// raft would read all of them into memory at once, to look for changes of peers.
+    has_apply_backlog: bool,
     snapshot_install: Option<SnapshotInstall>,
     /// Epoch of the region in the note that the log has about it.
     recorded_epoch: RegionEpoch,
@@ -235,6 +240,8 @@ impl RaftPeer {
             clock: TickState::default(),
             proposals: ProposalQueue::default(),
             apply_bytes: 0,
+            scheduled_index: 0,
+            has_apply_backlog: false,
             snapshot_install: None,
             recorded_epoch: noted,
             logged_commit: raft_state.commit,

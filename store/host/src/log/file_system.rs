@@ -12,16 +12,21 @@
 //!    before any is deleted. raft-engine does that itself before it renames one for reuse.
 //! 5. *The lengths of full files are recorded* ([`SyncedLengths`]). If one is cut between two records, raft-engine goes on with the next
 //!    file, and misses entries or panics.
+//! 6. *The header of a file is checked.* It has no checksum, and raft-engine allocates as many bytes as its alignment field says.
+//! 7. *Purged files are deleted at a start.* raft-engine keeps some for reuse under their old names, and renames them only when it is
+//!    closed. After a crash, it ignores all files before the last gap in their numbers, and never deletes them.
 //!
 //! RocksDB needs nothing like step 3: when it opens, it writes the contents of its own log and its manifest to new files. The exception is
 //! a start on a disk that has no room for that.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use braid_common::task_monitor::TaskMonitor;
 use braid_rows::{SyncedLengths, retry_while_disk_full};
 use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
@@ -37,6 +42,8 @@ type PlainWriter = <DefaultFileSystem as FileSystem>::Writer;
 const WHOLE: u64 = u64::MAX;
 /// How many bytes are rewritten at once.
 const PIECE_BYTES: usize = 1 << 20;
+/// The header of a file up to its alignment field: raft-engine's magic text, and the format version 2.
+const HEADER_START: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5\0\0\0\0\0\0\0\x02";
 
 /// The disk of one log. Clones refer to the same log.
 #[derive(Clone)]
@@ -55,6 +62,7 @@ struct LogDirState {
     newest: Mutex<Option<Arc<OpenLogFile>>>,
     /// The first loss that raft-engine has encountered, as text.
     loss: Mutex<Option<String>>,
+    lengths_monitor: TaskMonitor,
 }
 
 struct OpenLogFile {
@@ -82,6 +90,7 @@ impl LogFileSystem {
             files,
             newest: Mutex::default(),
             loss,
+            lengths_monitor: TaskMonitor::new(format!("record the lengths of the files in {}", dir.display())),
         })))
     }
 
@@ -89,6 +98,23 @@ impl LogFileSystem {
     pub fn shortened(&self) -> io::Result<Option<String>> {
         let (synced, now) = (SyncedLengths::recorded(&self.0.dir)?, self.0.full_files()?);
         Ok(now.0.keys().find_map(|name| synced.loss(&now, name)))
+    }
+
+    /// Describes a file whose alignment field is damaged: raft-engine always writes 0 there, and checks only the rest of the header. Must
+    /// be called before raft-engine opens the log.
+    pub fn damaged_header(&self) -> io::Result<Option<String>> {
+        let files = SyncedLengths::measure(&self.0.dir, |name| parse_file_id(name.as_ref()).is_some())?;
+        let ids: Vec<_> = files.0.keys().filter_map(|name| parse_file_id(name.as_ref())).collect();
+        let purged = before_last_gap(&ids);
+        for name in ids.iter().filter(|id| !purged.contains(id)).map(|(queue, file)| name(*queue, *file)) {
+            let mut header = [0; HEADER_START.len() + size_of::<u64>()];
+            // raft-engine meets a short or unreadable file too, and then `detected_loss` names it.
+            let is_read = std::fs::File::open(self.0.dir.join(&name))?.read_exact_at(&mut header, 0).is_ok();
+            if is_read && header.strip_prefix(HEADER_START).is_some_and(|alignment| alignment != [0; 8]) {
+                return Ok(Some(format!("the header of {name} is damaged")));
+            }
+        }
+        Ok(None)
     }
 
     /// If raft-engine could not open the log because synced data is unreadable: a description of that data.
@@ -102,7 +128,8 @@ impl LogFileSystem {
         QUEUES.into_iter().filter(|_| !state.lenient).find_map(|queue| state.missing(queue))
     }
 
-    /// The host continues with this log: cuts off its broken end, and writes and syncs data that may exist only in memory.
+    /// The host continues with this log: cuts off its broken end, writes and syncs data that may exist only in memory, and deletes files
+    /// that were purged before a crash.
     pub fn trust(&self) -> io::Result<()> {
         let state = &*self.0;
         if state.lenient {
@@ -115,6 +142,9 @@ impl LogFileSystem {
                 let end = file.rewrite_from(state.marks.end_in(queue, *number))?;
                 state.marks.put(queue, SyncMark { file: *number, end })?;
             }
+        }
+        for (queue, file) in before_last_gap(&files.keys().copied().collect::<Vec<_>>()) {
+            std::fs::remove_file(state.dir.join(name(queue, file)))?;
         }
         state.record_lengths();
         state.trusted.store(true, Ordering::Release);
@@ -149,9 +179,7 @@ impl LogDirState {
     }
 
     fn record_lengths(&self) {
-        if let Err(error) = self.full_files().and_then(|files| files.record(&self.dir)) {
-            tracing::warn!(dir = %self.dir.display(), %error, "cannot record the lengths of the raft log's files");
-        }
+        self.lengths_monitor.record(self.full_files().and_then(|files| files.record(&self.dir)));
     }
 
     /// Syncs a file, and marks how far.
@@ -383,6 +411,17 @@ impl WriteExt for LogFileWriter {
 /// raft-engine replaces the system's text for a quota that is used up.
 fn name_quota(error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::QuotaExceeded { rustix::io::Errno::DQUOT.into() } else { error }
+}
+
+/// Those of `files` that raft-engine ignores, because a later number of their queue is missing. Each queue's files must be in order.
+fn before_last_gap(files: &[(LogFileQueue, u64)]) -> Vec<(LogFileQueue, u64)> {
+    let of_queue = |queue: LogFileQueue| {
+        let mut files: Vec<_> = files.iter().copied().filter(|(own, _)| *own == queue).collect();
+        let gap = files.windows(2).rposition(|pair| pair[0].1 + 1 != pair[1].1);
+        files.truncate(gap.map_or(0, |before| before + 1));
+        files
+    };
+    QUEUES.into_iter().flat_map(of_queue).collect()
 }
 
 /// Queue and number of the log file at `path`.

@@ -43,6 +43,7 @@ impl RaftPeer {
         if self.awaits_data()
             || env.is_fenced(&self.handle)
             || self.has_unwritten()
+            || self.has_apply_backlog
             || !(state == StateRole::Follower || state == StateRole::PreCandidate && self.is_sole_voter())
             || self.guard.is_bound(promised)
             || !(self.guard.may_campaign(now.0) || self.is_sole_voter())

@@ -66,6 +66,7 @@ impl RaftPeer {
         effects.awaits_apply |=
             is_held || self.leader_state().is_some_and(|leader_state| !leader_state.reads.is_empty());
         if is_held || self.awaits_data() {
+            self.note_apply_backlog();
             return None;
         }
         if let Some(SnapshotInstall::Installed(withheld)) =
@@ -78,6 +79,7 @@ impl RaftPeer {
         }
         self.request_read_index();
         if !self.raw.has_ready() {
+            self.note_apply_backlog();
             return None;
         }
         let mut ready = self.raw.ready();
@@ -137,6 +139,7 @@ impl RaftPeer {
             Some(SnapshotInstall::Installing(withheld)) => *withheld = committed,
             _ => self.schedule_apply(committed, effects),
         }
+        self.note_apply_backlog();
         self.notify_commit_if_urgent();
         self.report_failed_snapshot();
         let retries = true;
@@ -191,11 +194,16 @@ impl RaftPeer {
         }
     }
 
+    /// Updates `has_apply_backlog` at the end of a pass. Within a pass, entries that have just been committed would count as a backlog.
+    fn note_apply_backlog(&mut self) {
+        let log = &self.raw.raft.raft_log;
+        self.has_apply_backlog = log.committed.min(log.persisted) > self.scheduled_index.max(log.applied);
+    }
+
     /// Passes committed entries to the apply thread.
     fn schedule_apply(&mut self, entries: Vec<Entry>, effects: &mut PeerEffects) {
-        if entries.is_empty() {
-            return;
-        }
+        let Some(last) = entries.last() else { return };
+        self.scheduled_index = last.index;
         // A crash may undo a change of peers that is applied. If the log knows that it is committed, raft does not campaign before it is
         // applied again.
         if entries.iter().any(|entry| entry.get_entry_type() == EntryType::EntryConfChangeV2) {

@@ -34,9 +34,9 @@ impl RaftPeer {
             | MessageType::MsgUnreachable
             | MessageType::MsgSnapStatus
             | MessageType::MsgCheckQuorum => return,
-            // To campaign, raft reads the entries that are not applied yet, which is impossible while a snapshot is being installed.
-            // The leader repeats this message with every tick.
-            MessageType::MsgTimeoutNow if self.awaits_data() || self.has_unwritten() => return,
+            // To campaign, raft reads the entries that are not applied yet. That is impossible while a snapshot is being installed, and
+            // takes too much memory with a backlog. The leader repeats this message with every tick.
+            MessageType::MsgTimeoutNow if self.awaits_data() || self.has_unwritten() || self.has_apply_backlog => return,
             MessageType::MsgAppend if self.ignores_appends(now) => return,
             _ => {}
         }

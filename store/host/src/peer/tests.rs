@@ -561,3 +561,41 @@ fn election_starts_early_only_if_the_leader_is_unreachable_and_its_promise_has_e
     let ended = MonotonicTime(1).plus(SupportConfig::default().period);
     assert_eq!([campaigns(1, MonotonicTime(1)), campaigns(2, ended), campaigns(1, ended)], [false, false, true]);
 }
+
+/// raft would read the whole backlog into memory with each campaign.
+#[test]
+fn a_follower_campaigns_only_once_its_apply_backlog_is_small() {
+    const LAST: u64 = 532;
+    let mut follower = Follower::new();
+    let at = MonotonicTime(0).plus(follower.env.timing.election() * 10);
+    follower.snapshot(500, at);
+    follower.pass(at);
+    follower.peer.on_installed(Arc::new(Machine), ApplyState::at(500, Follower::TERM));
+    let entry = |index| Entry { index, term: Follower::TERM, data: vec![0; 1 << 20].into(), ..Entry::default() };
+    let mut append = Follower::message(MessageType::MsgAppend);
+    (append.index, append.log_term, append.commit) = (500, Follower::TERM, LAST);
+    append.entries = (501..=LAST).map(entry).collect::<Vec<_>>().into();
+    follower.peer.step((LEADER, 1), 1, append, at, &follower.env);
+    follower.pass(at);
+
+    let later = at.plus(follower.env.timing.election() * 100);
+    let campaigns = |follower: &mut Follower| {
+        (0..10 * follower.env.timing.election_ticks).any(|_| {
+            follower.peer.tick(later, &follower.env, true);
+            follower.pass(later);
+            follower.peer.raw.raft.state != raft::StateRole::Follower
+        })
+    };
+    assert!(!campaigns(&mut follower));
+    follower.peer.campaign(later, &follower.env);
+    follower.peer.step((LEADER, 1), 1, Follower::message(MessageType::MsgTimeoutNow), later, &follower.env);
+    assert_eq!(follower.peer.raw.raft.state, raft::StateRole::Follower);
+    assert!(follower.peer.scheduled_index < LAST, "the apply thread has confirmed nothing");
+
+    while follower.peer.applied() < LAST {
+        let applied = (follower.peer.scheduled_index, follower.peer.apply_bytes);
+        follower.peer.on_applied(applied, &ApplyEffects::default(), later, &follower.env);
+        follower.pass(later);
+    }
+    assert!(campaigns(&mut follower));
+}

@@ -88,10 +88,11 @@ impl RaftPeer {
         }
         let promised = |host, incarnation| env.support.promised(host, incarnation, now);
         // The election clock stops just before the shortest timeout while a promise holds, while the peer has to be quiet after a start or
-        // a split, or while entries wait to be written because the apply thread is behind. After that, only the random part of the timeout
-        // is left.
+        // a split, or while entries wait to be written or applied because the apply thread is behind. After that, only the random part of
+        // the timeout is left.
         let at_the_end = self.raw.raft.election_elapsed + 1 >= env.timing.election_ticks;
-        if at_the_end && (!self.guard.may_campaign(now.0) || self.guard.is_bound(promised) || self.has_unwritten()) {
+        let is_behind = self.has_unwritten() || self.has_apply_backlog;
+        if at_the_end && (!self.guard.may_campaign(now.0) || self.guard.is_bound(promised) || is_behind) {
             return;
         }
         let defers = at_the_end && self.defers_to_others(now, env);

@@ -179,3 +179,46 @@ fn a_power_failure_after_a_purge_leaves_a_raft_state_and_a_note() {
     assert_eq!(log.raft_state(1).unwrap().map(|state| (state.term, state.vote)), Some((7, 12)));
     assert_eq!(log.peer_record(1), Some(vec![1]));
 }
+
+#[test]
+fn a_damaged_alignment_field_is_a_loss_that_names_its_file() {
+    let scene = LogFixture::new();
+    assert!(scene.bytes.starts_with(HEADER_START), "raft-engine writes another header");
+    for at in HEADER_START.len()..HEADER_START.len() + 8 {
+        let mut bytes = scene.bytes.clone();
+        bytes[at] ^= 0x80;
+        scene.set(&bytes, &scene.marks[2]);
+        let what = loss(scene.dir.path());
+        assert_eq!(what.as_deref(), Some("the header of 0000000000000001.raftlog is damaged"), "byte {at}");
+    }
+}
+
+#[test]
+fn files_that_were_purged_before_a_crash_are_deleted_once_the_log_is_trusted() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open(dir.path()).unwrap();
+    log.trust().unwrap();
+    // More files than the engine keeps for reuse, so it keeps the oldest and deletes the next ones.
+    let mut random = TestRng::new(1);
+    for index in 6..16 {
+        let entry = Entry { index, term: 5, data: random.bytes(1 << 20).into(), ..Default::default() };
+        let mut write = LogWrite::default();
+        write.push(1, LogOp::Append(vec![entry]));
+        write.push(1, LogOp::Compact(index));
+        log.write(write, true).unwrap();
+    }
+    log.purge().unwrap();
+    let crashed = after_power_failure(dir.path());
+    let ignored = || {
+        let paths = fs::read_dir(crashed.path()).unwrap().map(|file| file.unwrap().path());
+        let mut files: Vec<_> = paths.filter_map(|path| parse_file_id(&path)).collect();
+        files.sort_unstable();
+        before_last_gap(&files).len()
+    };
+    let log = open(crashed.path()).unwrap();
+    assert!(ignored() > 0, "opening changes nothing");
+    log.trust().unwrap();
+    assert_eq!(ignored(), 0);
+    drop(log);
+    assert_eq!(open(crashed.path()).unwrap().entries(1, 15, 16, usize::MAX).unwrap().len(), 1);
+}
