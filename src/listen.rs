@@ -34,9 +34,12 @@ use crate::open_files::PEERS;
 use crate::stop::StopSignal;
 
 mod bind;
+mod own_port;
 mod tls_handshakes;
 
 pub use bind::share_ports;
+use own_port::OwnConnections;
+pub use own_port::PeerDialler;
 use tls_handshakes::Handshakes;
 
 /// How often to probe an idle connection, and how long to wait for the response.
@@ -71,6 +74,8 @@ pub enum ListenError {
 pub struct BoundPorts {
     kind: paths::PortKind,
     bound: Vec<BoundPort>,
+    /// See [`Self::with_own_connections`].
+    own: Option<OwnConnections>,
 }
 
 /// Ports whose proxy is not ready yet.
@@ -125,7 +130,7 @@ impl BoundPorts {
             bound.push(BoundPort { url: url.clone(), listeners, tls });
         }
         bound.sort_by_key(|port| urls.iter().position(|url| *url == port.url));
-        Ok(Self { kind: paths::PortKind::of(flag), bound })
+        Ok(Self { kind: paths::PortKind::of(flag), bound, own: None })
     }
 
     pub async fn bind_any() -> io::Result<Self> {
@@ -134,6 +139,7 @@ impl BoundPorts {
         Ok(Self {
             kind: paths::PortKind::Cluster,
             bound: vec![BoundPort { url, listeners: vec![listener.into()], tls: None }],
+            own: None,
         })
     }
 
@@ -151,6 +157,11 @@ impl BoundPorts {
             }
         };
         self.bound.iter().flat_map(BoundPort::addresses).flat_map(local).collect()
+    }
+
+    /// For the peer port: if it uses TLS, the connections of this process to [`Self::addresses`] bypass TLS from now on.
+    pub fn with_own_connections(self) -> Self {
+        Self { own: self.tls().map(|_| own_port::listen(self.addresses())), ..self }
     }
 
     /// The TLS acceptor, for binding the ports again.
@@ -177,11 +188,12 @@ impl BoundPorts {
         let kind = self.kind;
         let guard = from_fn(move |request: Request, next: Next| guarded(kind, request, next));
         let routes = Routes::from(routes.into_axum_router().layer(guard));
-        let mut servers = JoinSet::new();
+        let (mut servers, mut own) = (JoinSet::new(), self.own);
         for BoundPort { url, listeners, tls } in self.bound {
             info!(%url, "serving");
             for listener in listeners {
-                servers.spawn(serve(url.clone(), listener, tls.clone(), routes.clone(), stop.clone(), grace));
+                let tls = tls.clone().map(|tls| (tls, own.take()));
+                servers.spawn(serve(url.clone(), listener, tls, routes.clone(), stop.clone(), grace));
             }
         }
         while let Some(ended) = servers.join_next().await {
@@ -228,7 +240,7 @@ async fn guarded(port: paths::PortKind, request: Request, next: Next) -> Respons
 async fn serve(
     url: Url,
     listener: SocketListener,
-    tls: Option<Acceptor>,
+    tls: Option<(Acceptor, Option<OwnConnections>)>,
     routes: Routes,
     stop: StopSignal,
     grace: Duration,
@@ -249,7 +261,9 @@ async fn serve(
     let served = async {
         match tls {
             None => server.serve_with_incoming_shutdown(tls_handshakes::without_tls(incoming), stop.requested()).await,
-            Some(tls) => server.serve_with_incoming_shutdown(Handshakes::of(incoming, tls), stop.requested()).await,
+            Some((tls, own)) => {
+                server.serve_with_incoming_shutdown(Handshakes::of(incoming, tls, own), stop.requested()).await
+            }
         }
     };
     let overdue = async {

@@ -33,7 +33,7 @@ use tracing::{error, warn};
 use crate::args::groups::{ClientArgs, ProcessArgs};
 use crate::args::security::{ClientTlsArgs, PeerTlsArgs, ProtocolArgs};
 use crate::args::types::Url;
-use crate::listen::{BoundPorts, ListenError};
+use crate::listen::{BoundPorts, ListenError, PeerDialler};
 
 mod access_lists;
 pub mod credential_fetch;
@@ -234,7 +234,10 @@ impl Security {
                  --peer-tls-optional once all of them have https:// addresses"
             );
         }
-        world::dial_with(Dialler::new(self.peers.clone()).with_plain(self.plain_peers));
+        world::dial_with(PeerDialler {
+            network: Dialler::new(self.peers.clone()).with_plain(self.plain_peers),
+            verifies_callers: self.peers.as_ref().is_some_and(|peers| peers.settings().require_client_cert),
+        });
         self.report_certificates();
         if self.all().next().is_none() {
             return;

@@ -6,23 +6,26 @@ use std::task::{Context, Poll, ready};
 
 use braid_common::audit::RemoteCaller;
 use braid_tls::{Acceptor, CommonName, MaybeTlsAccepted, ServerTlsStream, Socket};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::task::JoinSet;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::server::Connected;
 
 use super::IncomingConnections;
+use super::own_port::OwnConnections;
 
 /// Dropping this frees the port.
 pub struct Handshakes {
     incoming: IncomingConnections,
     tls: Acceptor,
     under_way: JoinSet<Option<MaybeTlsAccepted>>,
+    /// Set for one listener of the peer port.
+    own: Option<OwnConnections>,
 }
 
 impl Handshakes {
-    pub fn of(incoming: IncomingConnections, tls: Acceptor) -> Self {
-        Self { incoming, tls, under_way: JoinSet::new() }
+    pub fn of(incoming: IncomingConnections, tls: Acceptor, own: Option<OwnConnections>) -> Self {
+        Self { incoming, tls, under_way: JoinSet::new(), own }
     }
 }
 
@@ -30,6 +33,9 @@ impl Stream for Handshakes {
     type Item = io::Result<ClusterStream>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(Poll::Ready(Some(stream))) = self.own.as_mut().map(|own| own.poll_recv(context)) {
+            return Poll::Ready(Some(Ok(stream)));
+        }
         loop {
             match self.under_way.poll_join_next(context) {
                 Poll::Ready(Some(Ok(Some(caller)))) => {
@@ -64,6 +70,11 @@ pub(super) fn without_tls(incoming: IncomingConnections) -> impl Stream<Item = i
 pub enum ClusterStream {
     Tls(Box<ServerTlsStream>, Option<CommonName>),
     Plain(Socket),
+    /// From this process ([`super::own_port`]). `is_verified`: it counts as having shown a verified certificate.
+    Own {
+        stream: DuplexStream,
+        is_verified: bool,
+    },
 }
 
 impl Connected for ClusterStream {
@@ -73,6 +84,9 @@ impl Connected for ClusterStream {
         let (socket, name) = match self {
             Self::Tls(stream, name) => (stream.get_ref().0, name.clone()),
             Self::Plain(socket) => (socket, None),
+            Self::Own { is_verified, .. } => {
+                return RemoteCaller { address: "this process".into(), user: None, has_peer_certificate: *is_verified };
+            }
         };
         // A port asks for certificates only if it verifies them.
         let has_peer_certificate =
@@ -81,12 +95,13 @@ impl Connected for ClusterStream {
     }
 }
 
-/// Does the same with either kind.
+/// Does the same with each kind.
 macro_rules! either {
     ($caller:expr, $stream:ident => $does:expr) => {
         match $caller {
             ClusterStream::Tls($stream, _) => $does,
             ClusterStream::Plain($stream) => $does,
+            ClusterStream::Own { stream: $stream, .. } => $does,
         }
     };
 }

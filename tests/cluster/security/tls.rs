@@ -284,3 +284,21 @@ fn a_certificate_of_its_own_is_enough_to_try() {
     let said = String::from_utf8_lossy(&said);
     assert!(said.contains("its certificate is signed by an unknown CA"), "{said}");
 }
+
+/// etcd does, because its only member has no peers.
+#[test]
+fn a_single_server_serves_whatever_its_peer_certificate() {
+    let (files, stranger) = (CertificateDir::new(), CertificateAuthority::new("another").expect("an authority"));
+    files.write("foreign", &stranger.certificate("n1", &[HOST.to_owned()], 9).expect("a certificate"));
+    files.write("misnamed", &files.authority.certificate("n1", &["old.test".to_owned()], 9).expect("a certificate"));
+    files.sign("expired", -1);
+    for name in ["foreign", "misnamed", "expired"] {
+        let mut cluster = crate::harness::TestCluster::empty();
+        let peer = format!("https://{HOST}:{}", free_port().expect("a free port"));
+        let flags = files.flags("peer-", name);
+        let flags: Vec<&str> = flags.iter().map(String::as_str).chain(["--peer-client-cert-auth"]).collect();
+        cluster.server("n1", &peer, &format!("n1={peer}"), &flags);
+        cluster.wait_healthy();
+        crate::api::etcdctl::Etcdctl::of(&cluster).put("key", name);
+    }
+}
