@@ -1,13 +1,13 @@
 //! Queues restored data for the regions. Each region receives its data in order, independently of the others. Pure.
 //!
 //! ```text
-//!  a part ── by region ──► add ─► lane: one load in flight, others wait ─► next ─► region ─┬─► done
-//!                           │                                                              └─► split: spread again
-//!                           └─ a lane overlaps: held until all lanes are empty ─► released: spread again
+//!  a part ── by region ──► add ─► queue: one load in flight, others wait ─► next ─► region ─┬─► done
+//!                           │                                                               └─► split: spread again
+//!                           └─ a queue overlaps: held until all queues are empty ─► released: spread again
 //! ```
 //!
-//! A lane is a region as it was when its first load arrived. Regions may be split and merged in the meantime. If loads in progress have
-//! some of the keys of a new one, they have to arrive before it. Loads that wait in the same lane are combined, because each one costs its
+//! A queue belongs to a region as it was when its first load arrived. Regions may be split and merged in the meantime. If loads in progress have
+//! some of the keys of a new one, they have to arrive before it. Loads that wait in the same queue are combined, because each one costs its
 //! region a write to the log.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -37,17 +37,17 @@ pub struct RestoreBatch {
 
 #[derive(Default)]
 pub struct RestoreQueues {
-    /// Lanes by their start key. Empty ones are removed.
-    lanes: BTreeMap<Bytes, RestoreQueue>,
-    /// Lanes whose next load can be sent.
+    /// Queues by their start key. Empty ones are removed.
+    queues: BTreeMap<Bytes, RestoreQueue>,
+    /// Queues whose next load can be sent.
     ready: VecDeque<Bytes>,
-    /// Loads that no lane can accept yet.
+    /// Loads that no queue can accept yet.
     held: VecDeque<RestoreBatch>,
 }
 
 /// A load to send to a region.
 pub struct ReadyRestoreBatch {
-    pub lane: Bytes,
+    pub queue: Bytes,
     /// Its transactions.
     pub load: RestoreBatch,
 }
@@ -65,58 +65,58 @@ impl RestoreQueues {
             self.held.push_back(load);
             return;
         }
-        let lane = self.lanes.entry(range.start.clone()).or_insert_with(|| {
+        let queue = self.queues.entry(range.start.clone()).or_insert_with(|| {
             self.ready.push_back(range.start.clone());
             RestoreQueue { end: range.end.clone(), loads: VecDeque::new() }
         });
         let bytes = load.txns.iter().map(RestoredTxn::encoded_len).sum();
-        lane.loads.push_back((load, bytes));
+        queue.loads.push_back((load, bytes));
     }
 
-    /// Whether a lane overlaps `range` without being equal to it.
+    /// Whether a queue overlaps `range` without being equal to it.
     fn is_crossed(&self, range: &KeyRange) -> bool {
-        if let Some(same) = self.lanes.get(&range.start) {
+        if let Some(same) = self.queues.get(&range.start) {
             return same.end != range.end;
         }
-        let before = self.lanes.range::<Bytes, _>(..&range.start).next_back();
-        let behind = self.lanes.range::<Bytes, _>((Bound::Excluded(&range.start), Bound::Unbounded)).next();
-        before.is_some_and(|(_, lane)| lane.end.is_empty() || lane.end > range.start)
+        let before = self.queues.range::<Bytes, _>(..&range.start).next_back();
+        let behind = self.queues.range::<Bytes, _>((Bound::Excluded(&range.start), Bound::Unbounded)).next();
+        before.is_some_and(|(_, queue)| queue.end.is_empty() || queue.end > range.start)
             || behind.is_some_and(|(start, _)| range.end.is_empty() || *start < range.end)
     }
 
     /// The next load to send.
     pub fn next(&mut self) -> Option<ReadyRestoreBatch> {
         let name = self.ready.pop_front()?;
-        let lane = self.lanes.get_mut(&name)?;
-        let (mut load, mut bytes) = lane.loads.pop_front()?;
-        while let Some((more, size)) = lane.loads.front()
+        let queue = self.queues.get_mut(&name)?;
+        let (mut load, mut bytes) = queue.loads.pop_front()?;
+        while let Some((more, size)) = queue.loads.front()
             && bytes + size <= TOGETHER_MAX
             && is_behind(more, &load)
         {
             bytes += size;
-            load.txns.extend(lane.loads.pop_front()?.0.txns);
+            load.txns.extend(queue.loads.pop_front()?.0.txns);
         }
-        // The lane stays until the load has arrived.
-        lane.loads.push_front((RestoreBatch::default(), bytes));
-        Some(ReadyRestoreBatch { lane: name, load })
+        // The queue stays until the load has arrived.
+        queue.loads.push_front((RestoreBatch::default(), bytes));
+        Some(ReadyRestoreBatch { queue: name, load })
     }
 
-    /// The current load of a lane has arrived.
+    /// The current load of a queue has arrived.
     pub fn done(&mut self, name: Bytes) {
-        let Some(lane) = self.lanes.get_mut(&name) else { return };
-        lane.loads.pop_front();
-        match lane.loads.is_empty() {
-            true => _ = self.lanes.remove(&name),
+        let Some(queue) = self.queues.get_mut(&name) else { return };
+        queue.loads.pop_front();
+        match queue.loads.is_empty() {
+            true => _ = self.queues.remove(&name),
             false => self.ready.push_back(name),
         }
     }
 
-    /// The region of a lane no longer has all keys of `load`. Removes the lane, and returns the loads that have to be added again, in this
+    /// The region of a queue no longer has all keys of `load`. Removes the queue, and returns the loads that have to be added again, in this
     /// order.
     pub fn cut(&mut self, name: &Bytes, load: RestoreBatch) -> Vec<RestoreBatch> {
         let mut anew = vec![load];
-        if let Some(lane) = self.lanes.remove(name) {
-            anew.extend(lane.loads.into_iter().skip(1).map(|(load, _)| load));
+        if let Some(queue) = self.queues.remove(name) {
+            anew.extend(queue.loads.into_iter().skip(1).map(|(load, _)| load));
         }
         anew.extend(self.held.drain(..));
         anew
@@ -124,7 +124,7 @@ impl RestoreQueues {
 
     /// If nothing is in progress any more, returns the held loads, to be added again in this order.
     pub fn released(&mut self) -> VecDeque<RestoreBatch> {
-        if self.lanes.is_empty() { std::mem::take(&mut self.held) } else { VecDeque::new() }
+        if self.queues.is_empty() { std::mem::take(&mut self.held) } else { VecDeque::new() }
     }
 }
 

@@ -326,7 +326,7 @@ impl ApplyDelegate {
     }
 
     fn begin_batch(&self, core: &HostContext) -> WriteBatch {
-        let mut batch = WriteBatch::in_lane(core.apply.thread_of(self.handle.id()));
+        let mut batch = WriteBatch::in_stripe(core.apply.thread_of(self.handle.id()));
         self.put_state(core, &mut batch);
         batch
     }

@@ -27,7 +27,7 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(12);
 /// Opens or creates the database in `dir`.
 pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> Result<DB, OpenError> {
     if let Some(disk) = MemoryDisk::at(&config.dir) {
-        return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer).with_lanes(config.appliers));
+        return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer).with_stripes(config.appliers));
     }
     start_compaction_threads();
     let logs = WalCheck::run(dir).map_err(|why| OpenError::engine(dir, why))?;
@@ -38,7 +38,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
         reset_if_half_created(dir).map_err(|error| OpenError::io(dir, error))?;
     }
     let db = open_rocksdb(config, dir, machine).map_err(|error| OpenError::engine(dir, error))?;
-    Ok(db.with_buffer(config.buffer).with_lanes(config.appliers).with_stuck_handler(RESUME_TIMEOUT, restart))
+    Ok(db.with_buffer(config.buffer).with_stripes(config.appliers).with_stuck_handler(RESUME_TIMEOUT, restart))
 }
 
 /// An interrupted first start may leave a database without a log or a table, which RocksDB would not open.

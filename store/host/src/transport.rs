@@ -6,16 +6,15 @@
 //!  raft worker ── send_snapshot ──► rate limit ── Snapshot RPC ──► files checked and synced ──► Inbound
 //! ```
 //!
-//! 1. A lane is one connection with one `Stream` call that stays open. The request body reads directly from the queue, so messages that
-//!    have accumulated while the connection was busy are sent as one frame, in order. Frames above [`FRAME_BYTES`] are divided between
-//!    messages.
+//! 1. A raft connection has one `Stream` call that stays open. The request body reads directly from the queue, so messages that have
+//!    accumulated while the connection was busy are sent as one frame, in order. Frames above [`FRAME_BYTES`] are divided between messages.
 //! 2. Senders never wait. If the queue is full, or the host is unknown or could not be reached just now, the frame is dropped, and the
-//!    sender is told. Raft repeats what is lost. Lanes reconnect by themselves, after pauses that grow to half a second.
+//!    sender is told. Raft repeats what is lost. Connections are made again by themselves, after pauses that grow to half a second.
 //! 3. A receiver accepts a frame only if cluster, domain and host are its own, because addresses are reused.
 //! 4. Snapshots have their own connections, so that they never delay heartbeats.
 //! 5. For each host that frames are sent to, it is recorded whether it is reached and heard (`reachability`). So both sides notice if the
 //!    connection between two hosts is broken.
-//! 6. A lane without frames for a minute is closed, because its hosts no longer share a region. The next frame opens another.
+//! 6. A connection without frames for a minute is closed, because its hosts no longer share a region. The next frame opens another.
 //!
 //! Deliberately absent: retries of frames, knowledge of raft beyond "the data of a snapshot message is a manifest".
 

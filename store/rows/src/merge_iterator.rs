@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use crate::backend::BackendIterator;
-use crate::write_buffer::LaneCursor;
+use crate::write_buffer::StripeCursor;
 use crate::{Error, Row};
 
 #[derive(Clone, Copy, Debug)]
@@ -16,8 +16,8 @@ pub enum IteratorMode<'a> {
 /// Iterates over rows in order. Before the first seek, it is at no row.
 pub struct RawRowIterator<'a> {
     base: BackendIterator<'a>,
-    /// One for each lane of each layer. No two of them and the base are at the current key.
-    layers: Vec<LaneCursor>,
+    /// One for each stripe of each layer. No two of them and the base are at the current key.
+    layers: Vec<StripeCursor>,
     at: RowSource,
 }
 
@@ -30,7 +30,7 @@ enum RowSource {
 }
 
 impl<'a> RawRowIterator<'a> {
-    pub(crate) fn new(base: BackendIterator<'a>, layers: Vec<LaneCursor>) -> Self {
+    pub(crate) fn new(base: BackendIterator<'a>, layers: Vec<StripeCursor>) -> Self {
         Self { base, layers, at: RowSource::Nobody }
     }
 
@@ -101,7 +101,7 @@ impl<'a> RawRowIterator<'a> {
             }
             let (before, rest) = self.layers.split_at_mut(number);
             let (newest, after) = rest.split_first_mut().expect("just seen");
-            before.iter_mut().chain(after).filter(|older| older.key() == newest.key()).for_each(LaneCursor::next);
+            before.iter_mut().chain(after).filter(|older| older.key() == newest.key()).for_each(StripeCursor::next);
             if newest.value().is_some() {
                 return RowSource::Layer(number);
             }

@@ -35,7 +35,7 @@ pub(crate) enum WriteBatchOp<'a> {
 pub struct WriteBatch {
     bytes: Vec<u8>,
     pub(crate) deletes_ranges: bool,
-    pub(crate) lane: usize,
+    pub(crate) stripe: usize,
 }
 
 impl WriteBatch {
@@ -44,9 +44,9 @@ impl WriteBatch {
         Self::default()
     }
 
-    /// The same for one of several threads that write much, by its number ([`crate::DB::with_lanes`]). Only speed depends on that.
-    pub fn in_lane(lane: usize) -> Self {
-        Self { lane, ..Self::default() }
+    /// The same for one of several threads that write much, by its number ([`crate::DB::with_stripes`]). Only speed depends on that.
+    pub fn in_stripe(stripe: usize) -> Self {
+        Self { stripe, ..Self::default() }
     }
 
     pub fn put_cf(&mut self, family: CfHandle<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {

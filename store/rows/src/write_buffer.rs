@@ -13,7 +13,6 @@ mod read_ahead;
 mod row_cache;
 mod table;
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -25,7 +24,7 @@ use crate::read::PinnedKind;
 use crate::write_batch::{WriteBatch, WriteBatchOp};
 use crate::{CfHandle, DB, Error};
 use layer::BufferLayer;
-pub(crate) use layer::{LaneCursor, LayerView};
+pub(crate) use layer::{LayerView, StripeCursor};
 use read_ahead::RowReadAhead;
 use row_cache::RowCache;
 
@@ -46,7 +45,7 @@ pub struct BufferOptions {
 /// What the buffer holds of one column family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteBufferStats {
-    /// Different keys, counted in each lane.
+    /// Different keys, counted in each stripe.
     pub keys: u64,
     /// Puts and deletes.
     pub changes: u64,
@@ -69,7 +68,7 @@ pub(crate) struct DbWriteBuffer {
     bytes: usize,
     /// The size in force, which may be less.
     limit: AtomicUsize,
-    lanes: usize,
+    stripes: usize,
     /// Writers share this lock, so that a layer is sealed between their batches.
     layers: RwLock<BufferLayers>,
     /// Held while the base is changed.
@@ -82,8 +81,6 @@ pub(crate) struct DbWriteBuffer {
     read_ahead: RowReadAhead,
     /// For each spill of that family, newest first: its rows, and the changes that led to them.
     spills: Mutex<VecDeque<(u64, u64)>>,
-    /// See [`DB::largest_value_bytes`].
-    largest_value: AtomicUsize,
     on_full: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -139,7 +136,7 @@ impl DbWriteBuffer {
         let _spilling = self.spilling.lock();
         self.spill_sealed(base)?;
         if self.layers.read().open.writes() > 0 {
-            let next = Arc::new(self.spare.lock().take().unwrap_or_else(|| BufferLayer::new(self.lanes, self.bytes)));
+            let next = Arc::new(self.spare.lock().take().unwrap_or_else(|| BufferLayer::new(self.stripes, self.bytes)));
             let mut layers = self.layers.write();
             layers.sealed = Some(std::mem::replace(&mut layers.open, next));
         }
@@ -169,37 +166,32 @@ impl DbWriteBuffer {
         Ok(())
     }
 
-    /// Writes all lanes as one batch. They are not merged: each has key ranges of its own, so that RocksDB would gain nothing.
+    /// Writes all stripes as one batch. They are not merged: each has key ranges of its own, so that RocksDB would gain nothing.
     fn write_layer(&self, base: &DbBackend, layer: &BufferLayer) -> Result<(), Error> {
-        let lanes: Vec<_> = layer.lanes.iter().map(|lane| lane.0.read()).collect();
+        let stripes: Vec<_> = layer.stripes.iter().map(|stripe| stripe.0.read()).collect();
         let mut tables = Vec::new();
-        for (lane, families) in lanes.iter().enumerate() {
-            tables.extend(families.iter().enumerate().map(|(family, table)| (lane, family, table)));
+        for (stripe, families) in stripes.iter().enumerate() {
+            tables.extend(families.iter().enumerate().map(|(family, table)| (stripe, family, table)));
         }
-        let largest = &Cell::new(0);
         let changes = || {
-            tables.iter().flat_map(move |&(lane, family, table)| {
+            tables.iter().flat_map(move |&(stripe, family, table)| {
                 let sorted = table.sorted();
                 let rows = (0..sorted.len()).map(move |at| table.newest(sorted[at]));
-                let rows = rows.filter(move |(key, _)| layer.is_newest_in(lane, family, key));
-                rows.map(move |(key, value)| {
-                    largest.set(largest.get().max(value.map_or(0, <[u8]>::len)));
-                    WriteBatchOp::Row { family, key, value }
-                })
+                let rows = rows.filter(move |(key, _)| layer.is_newest_in(stripe, family, key));
+                rows.map(move |(key, value)| WriteBatchOp::Row { family, key, value })
             })
         };
         let discarded = layer.discarded.lock();
         let ranges =
             || discarded.iter().map(|(family, start, end)| WriteBatchOp::DeleteRange { family: *family, start, end });
         base.retry_while_disk_full(|| base.write(changes().chain(ranges()), layer.bytes(), false))?;
-        self.largest_value.store((3 * self.largest_value.load(Relaxed) + largest.get()) / 4, Relaxed);
         if discarded.iter().any(|(family, ..)| Some(*family) == self.cached_family) {
             self.row_cache.clear();
             return Ok(());
         }
         let (mut keys, mut versions) = (0, 0);
-        for &(lane, family, table) in tables.iter().filter(|(_, family, _)| Some(*family) == self.cached_family) {
-            self.row_cache.add(table, |key| layer.is_newest_in(lane, family, key));
+        for &(stripe, family, table) in tables.iter().filter(|(_, family, _)| Some(*family) == self.cached_family) {
+            self.row_cache.add(table, |key| layer.is_newest_in(stripe, family, key));
             (keys, versions) = (keys + table.keys(), versions + table.versions());
         }
         if keys > 0 {
@@ -265,18 +257,18 @@ impl DB {
             row_cache: RowCache::new(options.row_cache.map_or(0, |(_, bytes)| bytes)),
             ..DbWriteBuffer::default()
         };
-        self.with_lanes(1)
+        self.with_stripes(1)
     }
 
-    /// Lets so many threads write at once to the buffer that was just added ([`WriteBatch::in_lane`]).
+    /// Lets so many threads write at once to the buffer that was just added ([`WriteBatch::in_stripe`]).
     ///
     /// # Panics
     /// If it has been written to.
     #[must_use]
-    pub fn with_lanes(mut self, lanes: usize) -> Self {
-        assert_eq!(self.buffer.layers.get_mut().open.writes(), 0, "lanes are added before the first write");
-        self.buffer.lanes = lanes;
-        self.buffer.layers.get_mut().open = Arc::new(BufferLayer::new(lanes, self.buffer.bytes));
+    pub fn with_stripes(mut self, stripes: usize) -> Self {
+        assert_eq!(self.buffer.layers.get_mut().open.writes(), 0, "stripes are added before the first write");
+        self.buffer.stripes = stripes;
+        self.buffer.layers.get_mut().open = Arc::new(BufferLayer::new(stripes, self.buffer.bytes));
         self
     }
 
@@ -295,11 +287,6 @@ impl DB {
         self.buffer.layers.read().open.bytes() as f64 / self.buffer.limit.load(Relaxed).max(1) as f64
     }
 
-    /// The largest value of a spill, as a moving average over the latest ones.
-    pub fn largest_value_bytes(&self) -> usize {
-        self.buffer.largest_value.load(Relaxed)
-    }
-
     /// Writes the buffer to the base. Everything that was written before then survives the end of the process.
     ///
     /// # Errors
@@ -311,8 +298,8 @@ impl DB {
     /// What is not spilled yet of a column family.
     pub fn buffered(&self, family: CfHandle<'_>) -> WriteBufferStats {
         let mut sum = WriteBufferStats::default();
-        for lane in self.buffer.layers.read().newest_first().flat_map(|layer| &layer.lanes) {
-            if let Some(table) = lane.0.read().get(family.index()) {
+        for stripe in self.buffer.layers.read().newest_first().flat_map(|layer| &layer.stripes) {
+            if let Some(table) = stripe.0.read().get(family.index()) {
                 sum.keys += table.keys();
                 sum.changes += table.versions();
                 sum.bytes += table.bytes() as u64;

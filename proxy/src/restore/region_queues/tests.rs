@@ -31,7 +31,7 @@ fn region(cuts: &Cuts, key: &Bytes) -> KeyRange {
     KeyRange { start, end }
 }
 
-fn spread(lanes: &mut RestoreQueues, cuts: &Cuts, load: RestoreBatch) {
+fn spread(queues: &mut RestoreQueues, cuts: &Cuts, load: RestoreBatch) {
     let mut parts = BTreeMap::<Bytes, (KeyRange, RestoreBatch)>::new();
     for txn in load.txns {
         for change in txn.changes {
@@ -43,7 +43,7 @@ fn spread(lanes: &mut RestoreQueues, cuts: &Cuts, load: RestoreBatch) {
             }
         }
     }
-    parts.into_values().for_each(|(range, part)| lanes.add(&range, part));
+    parts.into_values().for_each(|(range, part)| queues.add(&range, part));
 }
 
 /// Regions are split and merged while loads are on their way, and the sender learns of it at any time.
@@ -52,7 +52,7 @@ fn every_change_arrives_once_and_those_of_a_key_in_order() {
     for seed in 0..300 {
         let mut random = TestRng::new(seed);
         let (mut real, mut known) = (Cuts::new(), Cuts::new());
-        let mut lanes = RestoreQueues::default();
+        let mut queues = RestoreQueues::default();
         let mut under_way: Vec<(Bytes, RestoreBatch)> = Vec::new();
         let (mut sent, mut arrived) = (HashMap::<Bytes, Vec<i64>>::new(), HashMap::<Bytes, Vec<i64>>::new());
         let (mut revision, mut side_by_side) = (0, 0);
@@ -61,7 +61,7 @@ fn every_change_arrives_once_and_those_of_a_key_in_order() {
                 0 => _ = real.insert(key(random.below(KEYS))),
                 1 => _ = real.remove(&key(random.below(KEYS))),
                 2 => known.clone_from(&real),
-                3 | 4 if revision < 200 && lanes.held.is_empty() => {
+                3 | 4 if revision < 200 && queues.held.is_empty() => {
                     let mut load = RestoreBatch::default();
                     for _ in 0..=random.below(5) {
                         revision += 1;
@@ -69,56 +69,56 @@ fn every_change_arrives_once_and_those_of_a_key_in_order() {
                         changed.iter().for_each(|key| sent.entry(key.clone()).or_default().push(revision));
                         load.txns.push(RestoredTxn { revision, changes: changed.iter().map(change).collect() });
                     }
-                    spread(&mut lanes, &known, load);
+                    spread(&mut queues, &known, load);
                 }
                 _ if !under_way.is_empty() => {
-                    let (lane, load) = under_way.swap_remove(random.below(under_way.len() as u64) as usize);
+                    let (queue, load) = under_way.swap_remove(random.below(under_way.len() as u64) as usize);
                     let regions: BTreeSet<Bytes> = keys(&load).map(|(key, _)| region(&real, key).start).collect();
                     if regions.len() == 1 {
                         keys(&load).for_each(|(key, revision)| arrived.entry(key.clone()).or_default().push(revision));
-                        lanes.done(lane);
+                        queues.done(queue);
                     } else {
                         known.clone_from(&real);
-                        lanes.cut(&lane, load).into_iter().for_each(|load| spread(&mut lanes, &known, load));
+                        queues.cut(&queue, load).into_iter().for_each(|load| spread(&mut queues, &known, load));
                     }
-                    lanes.released().into_iter().for_each(|load| spread(&mut lanes, &known, load));
+                    queues.released().into_iter().for_each(|load| spread(&mut queues, &known, load));
                 }
                 _ => {}
             }
-            under_way.extend(std::iter::from_fn(|| lanes.next()).map(|next| (next.lane, next.load)));
+            under_way.extend(std::iter::from_fn(|| queues.next()).map(|next| (next.queue, next.load)));
             side_by_side = side_by_side.max(under_way.len());
         }
         assert_eq!(sent, arrived, "seed {seed}");
-        assert!(lanes.held.is_empty() && lanes.lanes.is_empty(), "seed {seed}");
+        assert!(queues.held.is_empty() && queues.queues.is_empty(), "seed {seed}");
         assert!(side_by_side > 1, "seed {seed}");
     }
 }
 
 #[test]
 fn what_waits_goes_together_in_order() {
-    let (mut lanes, all) = (RestoreQueues::default(), KeyRange::default());
+    let (mut queues, all) = (RestoreQueues::default(), KeyRange::default());
     let txns = |revision| vec![RestoredTxn { revision, changes: vec![change(&key(1))] }];
     let load = |revision| RestoreBatch { txns: txns(revision), ..RestoreBatch::default() };
     let revisions = |load: &RestoreBatch| load.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>();
-    lanes.add(&all, load(5));
-    let first = lanes.next().expect("it may go");
+    queues.add(&all, load(5));
+    let first = queues.next().expect("it may go");
     // Loads for other keys of the same region, which come from another file.
-    [6, 7, 2, 3].into_iter().for_each(|revision| lanes.add(&all, load(revision)));
-    lanes.done(first.lane);
+    [6, 7, 2, 3].into_iter().for_each(|revision| queues.add(&all, load(revision)));
+    queues.done(first.queue);
     for expected in [[6, 7], [2, 3]] {
-        let next = lanes.next().expect("it may go");
+        let next = queues.next().expect("it may go");
         assert_eq!(revisions(&next.load), expected);
-        lanes.done(next.lane);
+        queues.done(next.queue);
     }
-    assert!(lanes.next().is_none() && lanes.lanes.is_empty());
+    assert!(queues.next().is_none() && queues.queues.is_empty());
 
     // Loads with whole histories of keys are not combined, because the next ones may have happened earlier, or be repetitions.
     for (revision, by_key) in [(1, true), (2, true), (3, false), (4, false)] {
-        lanes.add(&all, RestoreBatch { txns: txns(revision), by_key, ..RestoreBatch::default() });
+        queues.add(&all, RestoreBatch { txns: txns(revision), by_key, ..RestoreBatch::default() });
     }
     for expected in [&[1][..], &[2], &[3, 4]] {
-        let next = lanes.next().expect("it may go");
+        let next = queues.next().expect("it may go");
         assert_eq!((&revisions(&next.load)[..], next.load.by_key), (expected, expected.len() == 1));
-        lanes.done(next.lane);
+        queues.done(next.queue);
     }
 }

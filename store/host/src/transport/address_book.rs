@@ -1,4 +1,4 @@
-//! The addresses of hosts, from flags and from placement's responses. They can change while lanes are running.
+//! The addresses of hosts, from flags and from placement's responses. They can change while connections are running.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

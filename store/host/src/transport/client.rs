@@ -21,10 +21,10 @@ use crate::low_priority::in_background;
 use crate::metrics::SendMetrics;
 use crate::{SnapshotStream, Transport};
 
-/// A lane is closed after this long without a frame. Hosts that share a region send each other several a second.
+/// A connection is closed after this long without a frame. Hosts that share a region send each other several a second.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
 
-type Lanes = RwLock<BTreeMap<RaftConnectionKey, Arc<RaftConnection>>>;
+type Connections = RwLock<BTreeMap<RaftConnectionKey, Arc<RaftConnection>>>;
 
 /// The [`Transport`] of a process: directly to hosts of the same process, over gRPC to all others.
 ///
@@ -34,7 +34,7 @@ pub struct GrpcTransport {
     cluster: ClusterId,
     book: AddressBook,
     local: LocalRegistry,
-    connections: Arc<Lanes>,
+    connections: Arc<Connections>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -45,20 +45,21 @@ impl GrpcTransport {
         GrpcTransport { runtime, cluster, book, local, connections: Arc::default(), tasks: Mutex::default() }
     }
 
-    /// Queues `frame` in its lane, which is opened if there is none. The lanes stay locked meanwhile, so that it is not closed as idle.
+    /// Queues `frame` in its connection, which is opened if there is none. The map stays locked meanwhile, so that the connection is not
+    /// closed as idle.
     /// `None`: the host's address is unknown.
-    fn send_in_lane(&self, key: RaftConnectionKey, frame: RaftFrame) -> Option<bool> {
-        if let Some(lane) = self.connections.read().get(&key) {
-            return Some(lane.send(frame));
+    fn send_in_connection(&self, key: RaftConnectionKey, frame: RaftFrame) -> Option<bool> {
+        if let Some(connection) = self.connections.read().get(&key) {
+            return Some(connection.send(frame));
         }
         self.book.get(key.domain, key.to)?;
-        Some(self.connections.write().entry(key).or_insert_with(|| self.open_lane(key)).send(frame))
+        Some(self.connections.write().entry(key).or_insert_with(|| self.open_connection(key)).send(frame))
     }
 
-    fn open_lane(&self, key: RaftConnectionKey) -> Arc<RaftConnection> {
+    fn open_connection(&self, key: RaftConnectionKey) -> Arc<RaftConnection> {
         let link = self.local.links().of(key);
-        let lane = Arc::new(RaftConnection::new(key, self.cluster, Arc::clone(&link)));
-        let running = Arc::clone(&lane).run(self.book.clone());
+        let connection = Arc::new(RaftConnection::new(key, self.cluster, Arc::clone(&link)));
+        let running = Arc::clone(&connection).run(self.book.clone());
         let removed = remove_when_idle(Arc::clone(&self.connections), key, link);
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
@@ -70,17 +71,17 @@ impl GrpcTransport {
             }
         };
         tasks.spawn_on(task, &self.runtime);
-        lane
+        connection
     }
 }
 
-/// Removes the lane of `key` once nothing has been sent for [`IDLE_MAX`].
-async fn remove_when_idle(lanes: Arc<Lanes>, key: RaftConnectionKey, link: Arc<HostLink>) {
+/// Removes the connection of `key` once nothing has been sent for [`IDLE_MAX`].
+async fn remove_when_idle(connections: Arc<Connections>, key: RaftConnectionKey, link: Arc<HostLink>) {
     loop {
         sleep(IDLE_MAX.saturating_sub(link.idle_for())).await;
-        let mut lanes = lanes.write();
+        let mut connections = connections.write();
         if link.idle_for() >= IDLE_MAX {
-            lanes.remove(&key);
+            connections.remove(&key);
             link.end();
             debug!(to = name(key.domain, key.to), "closed an idle connection");
             return;
@@ -97,7 +98,7 @@ impl Transport for GrpcTransport {
             inbound.receive(frame);
             return true;
         }
-        let sent = match self.send_in_lane(key, frame) {
+        let sent = match self.send_in_connection(key, frame) {
             Some(is_queued) => is_queued,
             None => {
                 // The host's address is unknown, but the link is wanted all the same.
@@ -113,10 +114,10 @@ impl Transport for GrpcTransport {
     }
 
     fn unreachable(&self, domain: Domain, from: u64) -> Vec<u64> {
-        let lanes = self.connections.read();
-        let own =
-            lanes.range(RaftConnectionKey { domain, from, to: 0 }..=RaftConnectionKey { domain, from, to: u64::MAX });
-        own.filter(|(_, lane)| lane.is_unreachable()).map(|(key, _)| key.to).collect()
+        let connections = self.connections.read();
+        let own = connections
+            .range(RaftConnectionKey { domain, from, to: 0 }..=RaftConnectionKey { domain, from, to: u64::MAX });
+        own.filter(|(_, connection)| connection.is_unreachable()).map(|(key, _)| key.to).collect()
     }
 
     fn send_snapshot(

@@ -1,7 +1,7 @@
 //! The connection from one host to another: a bounded queue, and a task that keeps a `Stream` call open, which empties the queue.
 //!
-//! When the call ends or cannot be made, the lane is down: frames are dropped at once, so that raft learns immediately that the host is not
-//! reached. After a pause, the lane connects again, but only if frames are still sent: the host may have been removed.
+//! When the call ends or cannot be made, the connection is down: frames are dropped at once, so that raft learns immediately that the host
+//! is not reached. After a pause, the call is made again, but only if frames are still sent: the host may have been removed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,9 +27,9 @@ use super::reachability::HostLink;
 use super::{AddressBook, FRAME_BYTES, MESSAGE_BYTES_MAX, name};
 use crate::metrics::SendMetrics;
 
-/// Most messages that wait in a lane.
+/// Most messages that wait in a connection.
 pub(super) const QUEUE_MESSAGES: usize = 8192;
-/// Most bytes that wait in a lane; a single message may be larger.
+/// Most bytes that wait in a connection; a single message may be larger.
 pub(super) const QUEUE_BYTES: usize = 32 << 20;
 /// Most messages in a frame, because a receiver handles a frame in one go.
 const FRAME_MESSAGES: usize = 1024;
@@ -38,7 +38,7 @@ const MESSAGE_OVERHEAD: usize = 128;
 /// Longest pause before the next attempt to connect: half an election timeout.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The hosts that a lane connects.
+/// The hosts at the two ends of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct RaftConnectionKey {
     pub(super) domain: Domain,
@@ -112,7 +112,7 @@ impl RaftConnection {
         !queue.is_down && queue.push(frame, size)
     }
 
-    /// Runs the lane until this is dropped.
+    /// Runs the connection until this is dropped.
     pub(super) async fn run(self: Arc<Self>, book: AddressBook) {
         let RaftConnectionKey { domain, to, .. } = self.key;
         let (mut pause, mut has_failed) = (ReconnectBackoff::default(), false);
@@ -156,7 +156,7 @@ impl RaftConnection {
         debug!(to = name(self.key.domain, self.key.to), address, "connected");
         // The connection's own task polls the body, which must not take from the queue once this has ended or is dropped.
         let (_lasts, ended) = oneshot::channel::<()>();
-        let next = |lane: Arc<Self>| async move { Some((lane.next_frame().await, lane)) };
+        let next = |connection: Arc<Self>| async move { Some((connection.next_frame().await, connection)) };
         let body = stream::unfold(Arc::clone(self), next).take_until(ended);
         let mut client = RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use super::*;
 
 fn buffered(db: DB, bytes: usize, kept: usize) -> DB {
-    db.with_buffer(BufferOptions { bytes, row_cache: Some(("one", kept)) }).with_lanes(3)
+    db.with_buffer(BufferOptions { bytes, row_cache: Some(("one", kept)) }).with_stripes(3)
 }
 
 fn in_memory() -> DB {
@@ -21,7 +21,7 @@ fn key(random: &mut TestRng) -> Vec<u8> {
 fn change(db: &DB, seed: u64) {
     let random = &mut TestRng(seed);
     let families = ["one", "two"].map(|name| db.cf_handle(name).unwrap());
-    let mut batch = WriteBatch::in_lane(random.below(3) as usize);
+    let mut batch = WriteBatch::in_stripe(random.below(3) as usize);
     for _ in 0..=random.below(4) {
         let (family, key, other) = (families[random.below(2) as usize], key(random), key(random));
         match random.below(400) {
@@ -46,7 +46,7 @@ fn gets_walks_and_old_snapshots_are_those_of_a_database_without_a_buffer() {
         memory("a"),
         buffered(on_disk(&dir), 1 << 20, 1 << 20),
         buffered(memory("b"), 300, 2_000),
-        buffered(memory("c"), 3_000, 2_000).with_lanes(1),
+        buffered(memory("c"), 3_000, 2_000).with_stripes(1),
     ];
     let (mut random, mut snapshots) = (TestRng(5), VecDeque::new());
     for round in 0..4_000 {
@@ -73,7 +73,7 @@ fn readers_see_whole_batches_in_order_while_another_thread_spills() {
     let (one, ended) = (db.cf_handle("one").unwrap(), AtomicBool::new(false));
     // Each batch moves a row to another key, and names that key in `z`.
     let write = |number: u32| {
-        let mut batch = WriteBatch::in_lane(number as usize);
+        let mut batch = WriteBatch::in_stripe(number as usize);
         batch.delete_cf(one, [((number - 1) % 7) as u8]);
         batch.put_cf(one, [(number % 7) as u8], number.to_be_bytes());
         batch.put_cf(one, "z", number.to_be_bytes());
@@ -102,7 +102,7 @@ fn a_killed_process_leaves_a_prefix_of_its_writes_with_all_synced_ones() {
         let disk = memory::MemoryRowDisk::default();
         let db = buffered(DB::open_memory(&disk, "memory"), 200, 0);
         for number in 0..=last {
-            let mut batch = WriteBatch::in_lane(number.into());
+            let mut batch = WriteBatch::in_stripe(number.into());
             batch.put_cf(db.cf_handle("one").unwrap(), [number], "");
             batch.put_cf(db.cf_handle("two").unwrap(), "last", [number]);
             db.write_opt(batch, &WriteOptions { sync: number % 25 == 0 }).unwrap();
@@ -159,21 +159,24 @@ fn a_walk_ends_where_the_files_cannot_be_read_although_the_buffer_has_more() {
 fn batches_that_threads_write_at_once_to_the_same_keys_stay_whole() {
     let db = &buffered(in_memory(), 4_000, 4_000);
     let one = db.cf_handle("one").unwrap();
-    let write = |lane: usize| {
+    let write = |stripe: usize| {
         for number in 0..3_000 {
-            let mut batch = WriteBatch::in_lane(lane);
-            for key in ["a".to_owned(), format!("own {lane}"), "z".to_owned()] {
-                batch.put_cf(one, key, format!("{lane} {number}"));
+            let mut batch = WriteBatch::in_stripe(stripe);
+            for key in ["a".to_owned(), format!("own {stripe}"), "z".to_owned()] {
+                batch.put_cf(one, key, format!("{stripe} {number}"));
             }
             db.write(batch).unwrap();
             let moment = db.snapshot();
             let get = |key: &str| moment.get_cf(one, key).unwrap().unwrap();
-            assert_eq!((get("a"), get(&format!("own {lane}"))), (get("z"), format!("{lane} {number}").into_bytes()));
+            assert_eq!(
+                (get("a"), get(&format!("own {stripe}"))),
+                (get("z"), format!("{stripe} {number}").into_bytes())
+            );
             let first = moment.iterator_cf(one, IteratorMode::Start).next().unwrap().unwrap();
             assert_eq!(first.1.to_vec(), get("a"));
         }
     };
-    std::thread::scope(|scope| (0..4).for_each(|lane| _ = scope.spawn(move || write(lane))));
+    std::thread::scope(|scope| (0..4).for_each(|stripe| _ = scope.spawn(move || write(stripe))));
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! The writes between two spills, and how they are read as of one of them.
 //!
-//! Each batch goes into one *lane*, which has its own lock, so that several threads write at once. Any key can be in any lanes:
+//! Each batch goes into one *stripe*, which has its own lock, so that several threads write at once. Any key can be in any stripes:
 //!
-//! 1. A writer marks its lane in a slot for each of its keys. A get looks only into the lanes that are marked for its key.
-//! 2. It locks the lane, and only then takes the layer's next number. So a reader that knows of a number finds all of that batch.
-//! 3. Of a key's rows in several lanes, the one with the highest number counts.
+//! 1. A writer marks its stripe in a slot for each of its keys. A get looks only into the stripes that are marked for its key.
+//! 2. It locks the stripe, and only then takes the layer's next number. So a reader that knows of a number finds all of that batch.
+//! 3. Of a key's rows in several stripes, the one with the highest number counts.
 
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use parking_lot::{Mutex, RwLock};
 use super::table::{BufferTable, KeyId, SortedKeyRun};
 use crate::write_batch::{WriteBatch, WriteBatchOp};
 
-/// A slot has one bit for each lane.
-const LANES_MAX: usize = u16::BITS as usize;
+/// A slot has one bit for each stripe.
+const STRIPES_MAX: usize = u16::BITS as usize;
 /// There is a slot for every so many bytes of a full layer, which are several for each row.
 const BYTES_PER_SLOT: usize = 32;
 
@@ -28,10 +28,10 @@ type FamilyRange = (usize, Vec<u8>, Vec<u8>);
 /// The writes between two spills.
 #[derive(Default)]
 pub struct BufferLayer {
-    pub lanes: Vec<BufferLane>,
+    pub stripes: Vec<BufferStripe>,
     /// Ranges that its spill deletes ([`WriteBatch::discard_range_cf`]).
     pub discarded: Mutex<Vec<FamilyRange>>,
-    /// By the hash of a key, the lanes that may have it. A power of two; none if there is only one lane.
+    /// By the hash of a key, the stripes that may have it. A power of two; none if there is only one stripe.
     slots: Vec<AtomicU16>,
     hasher: RandomState,
     /// How many batches it has, including those that are being written.
@@ -39,17 +39,17 @@ pub struct BufferLayer {
     bytes: AtomicUsize,
 }
 
-/// A table for each column family. Aligned, so that the locks of two lanes share no line of the processor's cache.
+/// A table for each column family. Aligned, so that the locks of two stripes share no line of the processor's cache.
 #[derive(Default)]
 #[repr(align(128))]
-pub struct BufferLane(pub RwLock<Vec<BufferTable>>);
+pub struct BufferStripe(pub RwLock<Vec<BufferTable>>);
 
 impl BufferLayer {
     /// An empty layer for about so many bytes.
-    pub fn new(lanes: usize, bytes: usize) -> Self {
-        let slots = if lanes > 1 { (bytes / BYTES_PER_SLOT).next_power_of_two() } else { 0 };
+    pub fn new(stripes: usize, bytes: usize) -> Self {
+        let slots = if stripes > 1 { (bytes / BYTES_PER_SLOT).next_power_of_two() } else { 0 };
         Self {
-            lanes: (0..lanes.clamp(1, LANES_MAX)).map(|_| BufferLane::default()).collect(),
+            stripes: (0..stripes.clamp(1, STRIPES_MAX)).map(|_| BufferStripe::default()).collect(),
             slots: (0..slots).map(|_| AtomicU16::new(0)).collect(),
             ..Self::default()
         }
@@ -63,11 +63,11 @@ impl BufferLayer {
                 WriteBatchOp::DeleteRange { .. } => None,
             })
         };
-        let lane = batch.lane % self.lanes.len();
+        let stripe = batch.stripe % self.stripes.len();
         for slot in rows().map_while(|(_, key, _)| self.slot(key)) {
-            slot.fetch_or(1 << lane, Relaxed);
+            slot.fetch_or(1 << stripe, Relaxed);
         }
-        let mut tables = self.lanes[lane].0.write();
+        let mut tables = self.stripes[stripe].0.write();
         let number = self.writes.fetch_add(1, AcqRel) + 1;
         let mut added = 0;
         for change in batch.changes() {
@@ -95,7 +95,7 @@ impl BufferLayer {
         (self.writes, self.bytes) = (AtomicU32::new(0), AtomicUsize::new(0));
         self.slots.fill_with(AtomicU16::default);
         self.discarded.get_mut().clear();
-        self.lanes.iter_mut().flat_map(|lane| lane.0.get_mut().iter_mut()).for_each(BufferTable::clear);
+        self.stripes.iter_mut().flat_map(|stripe| stripe.0.get_mut().iter_mut()).for_each(BufferTable::clear);
     }
 
     pub fn writes(&self) -> u32 {
@@ -108,8 +108,8 @@ impl BufferLayer {
 
     /// What the first `writes` batches have done to a key. `None`: nothing. `Some(None)`: they have deleted it.
     pub fn get(&self, family: usize, key: &[u8], writes: u32) -> Option<Option<Vec<u8>>> {
-        let found = self.lanes_of(key).filter_map(|lane| {
-            let tables = self.lanes[lane].0.read();
+        let found = self.stripes_of(key).filter_map(|stripe| {
+            let tables = self.stripes[stripe].0.read();
             let table = tables.get(family)?;
             let (number, value) = table.version(table.find(key)?, writes)?;
             Some((number, value.map(<[u8]>::to_vec)))
@@ -117,20 +117,20 @@ impl BufferLayer {
         found.max_by_key(|(number, _)| *number).map(|(_, value)| value)
     }
 
-    /// Whether no other lane has a newer row of `key`. Only for a sealed layer, whose lanes can be locked again by their reader.
-    pub fn is_newest_in(&self, lane: usize, family: usize, key: &[u8]) -> bool {
-        let number = |lane: usize| {
-            let tables = self.lanes[lane].0.read();
+    /// Whether no other stripe has a newer row of `key`. Only for a sealed layer, whose stripes can be locked again by their reader.
+    pub fn is_newest_in(&self, stripe: usize, family: usize, key: &[u8]) -> bool {
+        let number = |stripe: usize| {
+            let tables = self.stripes[stripe].0.read();
             let table = tables.get(family)?;
             Some(table.version(table.find(key)?, u32::MAX)?.0)
         };
-        let mut others = self.lanes_of(key).filter(|other| *other != lane).filter_map(number);
-        others.all(|other| Some(other) < number(lane))
+        let mut others = self.stripes_of(key).filter(|other| *other != stripe).filter_map(number);
+        others.all(|other| Some(other) < number(stripe))
     }
 
-    fn lanes_of(&self, key: &[u8]) -> impl Iterator<Item = usize> + use<> {
+    fn stripes_of(&self, key: &[u8]) -> impl Iterator<Item = usize> + use<> {
         let marked = self.slot(key).map_or(1, |slot| slot.load(Relaxed));
-        (0..self.lanes.len()).filter(move |lane| marked & (1 << *lane) != 0)
+        (0..self.stripes.len()).filter(move |stripe| marked & (1 << *stripe) != 0)
     }
 
     fn slot(&self, key: &[u8]) -> Option<&AtomicU16> {
@@ -162,15 +162,15 @@ impl LayerView {
         self.layer.get(family, key, self.writes)
     }
 
-    /// A cursor for each lane that has rows of a column family in `[lower, upper)`.
+    /// A cursor for each stripe that has rows of a column family in `[lower, upper)`.
     pub fn cursors(
         &self,
         family: usize,
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
-    ) -> impl Iterator<Item = LaneCursor> {
-        (0..self.layer.lanes.len()).filter_map(move |lane| {
-            let tables = self.layer.lanes[lane].0.read();
+    ) -> impl Iterator<Item = StripeCursor> {
+        (0..self.layer.stripes.len()).filter_map(move |stripe| {
+            let tables = self.layer.stripes[stripe].0.read();
             let table = tables.get(family)?;
             let part = |run: SortedKeyRun| {
                 let start = lower.map_or(0, |lower| count_before(table, &run, lower));
@@ -178,9 +178,9 @@ impl LayerView {
                 (start < end).then_some(RunSlice { run, start, next: end, end })
             };
             let parts: Vec<RunSlice> = table.runs().into_iter().filter_map(part).collect();
-            (!parts.is_empty()).then(|| LaneCursor {
+            (!parts.is_empty()).then(|| StripeCursor {
                 view: self.clone(),
-                lane,
+                stripe,
                 family,
                 parts,
                 row: Vec::new(),
@@ -209,10 +209,10 @@ fn count_before(table: &BufferTable, ids: &[KeyId], key: &[u8]) -> usize {
     ids.partition_point(|id| table.key(*id) < key)
 }
 
-/// Walks over a lane's rows in order, including deleted ones. It copies each, so that it holds no lock between two steps.
-pub struct LaneCursor {
+/// Walks over a stripe's rows in order, including deleted ones. It copies each, so that it holds no lock between two steps.
+pub struct StripeCursor {
     view: LayerView,
-    lane: usize,
+    stripe: usize,
     family: usize,
     parts: Vec<RunSlice>,
     /// The current key, followed by its value.
@@ -223,7 +223,7 @@ pub struct LaneCursor {
     number: u32,
 }
 
-impl LaneCursor {
+impl StripeCursor {
     pub fn key(&self) -> Option<&[u8]> {
         self.at.map(|(length, _)| &self.row[..length])
     }
@@ -239,7 +239,7 @@ impl LaneCursor {
 
     /// Moves to the first row at or after `key`.
     pub fn seek(&mut self, key: &[u8]) {
-        let tables = self.view.layer.lanes[self.lane].0.read();
+        let tables = self.view.layer.stripes[self.stripe].0.read();
         for part in &mut self.parts {
             part.next = part.start + count_before(&tables[self.family], part.ids(), key);
         }
@@ -248,7 +248,7 @@ impl LaneCursor {
     }
 
     pub fn next(&mut self) {
-        let tables = self.view.layer.lanes[self.lane].0.read();
+        let tables = self.view.layer.stripes[self.stripe].0.read();
         let table = &tables[self.family];
         self.at = loop {
             let left = self.parts.iter_mut().filter(|part| part.next < part.end);
@@ -267,7 +267,7 @@ impl LaneCursor {
 
     /// The last key before `end`, or the last of all, its rank, and whether it has a value. The cursor does not move.
     pub fn last_before(&self, end: Option<&[u8]>) -> Option<(Vec<u8>, VersionRank, bool)> {
-        let tables = self.view.layer.lanes[self.lane].0.read();
+        let tables = self.view.layer.stripes[self.stripe].0.read();
         let table = &tables[self.family];
         let last = |part: &RunSlice| {
             let ids = part.ids();
@@ -287,11 +287,11 @@ mod tests {
     use crate::{DB, memory};
 
     #[test]
-    fn a_lane_is_written_and_read_while_another_one_is_locked() {
+    fn a_stripe_is_written_and_read_while_another_one_is_locked() {
         let db = DB::open_memory(&memory::MemoryRowDisk::default(), "memory");
         let (layer, family) = (Arc::new(BufferLayer::new(2, 1 << 10)), db.cf_handle("one").unwrap());
-        let _locked = layer.lanes[0].0.write();
-        let mut batch = WriteBatch::in_lane(1);
+        let _locked = layer.stripes[0].0.write();
+        let mut batch = WriteBatch::in_stripe(1);
         batch.put_cf(family, "key", "value");
         layer.write(&batch);
         assert!(LayerView::of(&layer, true).unwrap().get(family.index(), b"key").is_some());

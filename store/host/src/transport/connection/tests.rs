@@ -1,4 +1,4 @@
-//! The queue of a lane: order, limits, dividing and merging.
+//! The queue of a connection: order, limits, dividing and merging.
 
 use super::*;
 

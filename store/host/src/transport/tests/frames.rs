@@ -106,7 +106,7 @@ async fn a_restarted_host_is_found_again_and_while_it_is_down_frames_are_dropped
     until_arrived(&transport, 2, &mut received).await;
 
     process.stop().await;
-    until("the lane notices", || !transport.send(frame(2, 0))).await;
+    until("the connection notices", || !transport.send(frame(2, 0))).await;
     // Several attempts, all of which fail. Frames are taken while one is made.
     let missed = |contact: &HostContact| contact.not_reached > Duration::from_secs(1);
     until("it stays down", || !transport.send(frame(2, 0)) && book.contacts(Domain::Store, 1).iter().any(missed)).await;

@@ -1,4 +1,4 @@
-//! Lanes open on demand and close when idle, on a controlled clock and over pipes.
+//! Connections open on demand and close when idle, on a controlled clock and over pipes.
 
 use std::cell::Cell;
 use std::io;
@@ -65,7 +65,7 @@ fn begin() -> (Rc<Net>, GrpcTransport, Received) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lane_has_one_connection_and_closes_it_when_idle() {
+async fn one_connection_is_opened_and_closed_when_idle() {
     let (net, transport, mut received) = begin();
     for dials in 1..=2 {
         for number in 0..3 {
