@@ -21,6 +21,7 @@ pub mod passwords;
 pub mod tokens;
 pub mod watch_authorizer;
 
+mod load_failure;
 mod long_poll;
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -49,6 +50,8 @@ use tonic::{Request, Status};
 
 use crate::audit;
 use config::AuthConfig;
+use load_failure::LoadFailure;
+pub(crate) use long_poll::request_users;
 use passwords::Passwords;
 use tokens::{IdentifyError, TokenProvider};
 
@@ -147,6 +150,7 @@ pub struct Auth {
     catch_ups_begun: AtomicU64,
     /// The number of the last of them that has succeeded. Locked while one is under way.
     caught_up: tokio::sync::Mutex<u64>,
+    load_failure: LoadFailure,
     tokens: TokenProvider,
     passwords: Passwords,
 }
@@ -182,6 +186,7 @@ impl Auth {
             placement: OnceLock::new(),
             catch_ups_begun: AtomicU64::new(0),
             caught_up: tokio::sync::Mutex::default(),
+            load_failure: LoadFailure::new(),
             tokens: TokenProvider::new(config),
             passwords: Passwords::new(config.bcrypt_cost),
         })
@@ -322,6 +327,23 @@ impl Auth {
     pub(crate) async fn wait_until_loaded(&self) -> Result<(), Status> {
         let heard = self.heard(RightsAge::Known, Timeouts::within(plus_round_trips(FIRST_USERS_TIMEOUT))).await;
         if heard.is_ok() || self.read(AuthStore::is_enabled) { Ok(()) } else { Err(Status::unavailable(USERS_UNKNOWN)) }
+    }
+
+    /// For how long this proxy has lacked users and roles; `None`: it has them.
+    pub(crate) fn lacks_users_for(&self) -> Option<Duration> {
+        self.load_failure.get().map(|(lacks_for, _)| lacks_for)
+    }
+
+    /// Fails, with the reason, while this proxy lacks users and roles. A proxy that has just started gets a moment to load them.
+    pub(crate) async fn must_be_loaded(&self, timeouts: Timeouts) -> Result<(), Status> {
+        let mut heard = self.heard.subscribe();
+        while let Some((lacks_for, why)) = self.load_failure.get() {
+            let patience = plus_round_trips(FIRST_USERS_TIMEOUT).saturating_sub(lacks_for);
+            if timeout_at(timeouts.deadline.min(Instant::now() + patience), heard.changed()).await.is_err() {
+                return Err(Status::unavailable(format!("braid: users and roles are not loaded: {why}")));
+            }
+        }
+        Ok(())
     }
 
     /// Whether the known rights are as recent as `rights` demands.

@@ -274,7 +274,7 @@ pub(crate) async fn users(context: &ProxyContext) -> Result<AuthStore, Status> {
     let request = FollowUsersRequest { at_once: true, ..FollowUsersRequest::default() };
     let timeouts = timeouts();
     let mut auth_store = AuthStore::default();
-    let response = context.placement.follow_users(request, timeouts.deadline).await;
+    let response = crate::auth::request_users(&context.placement, request, timeouts.deadline).await;
     let response = response.map_err(|_| Status::from(read_revision::no_leader(timeouts)))?;
     for row in &response.rows {
         let name = AuthRowKey::from_key(&row.name);

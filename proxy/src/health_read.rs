@@ -1,4 +1,5 @@
-//! Checks whether this proxy can serve clients, by reading keys like a client until one read succeeds.
+//! Checks whether this proxy can serve clients, by reading keys like a client until one read succeeds. The read needs no permission, but
+//! like a client's it needs current users and roles.
 //!
 //! The first is the key of health checks. If its region does not respond soon, keys of other regions are read as well, because a single
 //! lost region is no reason to send clients away from every proxy.
@@ -13,6 +14,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tonic::Status;
 
+use crate::auth::RightsAge;
 use crate::context::ProxyContext;
 use crate::kv::range::range;
 use crate::user_range::user_range;
@@ -25,8 +27,19 @@ const OTHERS_MAX: usize = 16;
 /// Reads the key of `request` or, if that takes long, some others.
 ///
 /// # Errors
-/// The error of the first read, if the others do not succeed either.
+/// This proxy lacks users and roles; or the error of the first read, if the others do not succeed either.
 pub async fn read(context: &ProxyContext, request: RangeRequest, timeouts: Timeouts) -> Result<(), Status> {
+    context.auth.must_be_loaded(timeouts).await?;
+    let rights = if request.serializable { RightsAge::Known } else { RightsAge::Checked };
+    let request = &request;
+    let attempt = move |timeouts| async move {
+        context.auth.heard(rights, timeouts).await?;
+        Box::pin(read_any(context, request.clone(), timeouts)).await
+    };
+    context.with_permissions(rights, timeouts, attempt).await
+}
+
+async fn read_any(context: &ProxyContext, request: RangeRequest, timeouts: Timeouts) -> Result<(), Status> {
     let mut first = std::pin::pin!(range(context, request.clone(), timeouts));
     if let Ok(response) = tokio::time::timeout(ALONE, &mut first).await {
         return response.map(|_| ());

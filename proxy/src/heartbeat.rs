@@ -70,6 +70,8 @@ pub struct ClusterStatus {
     pub stores: StoresSize,
     /// Stores that reject puts.
     pub full: Vec<FullStore>,
+    /// Every region has a quorum outside of `full`, so all puts are accepted.
+    pub has_space_for_all: bool,
     /// Prefixes that have reached their quotas.
     blocked: Blocklist,
     /// Alarms raised by clients.
@@ -118,6 +120,7 @@ pub struct Heartbeater {
     request: ProxyHeartbeatRequest,
     status: ArcSwap<ClusterStatus>,
     held_back: OnceLock<Box<dyn Fn() -> Option<WatchDelay> + Send + Sync>>,
+    lacks_users_for: OnceLock<Box<dyn Fn() -> Option<Duration> + Send + Sync>>,
     regions: Arc<RegionClient>,
     /// The revision of the last backup through this proxy, and when it began.
     last_backup: Mutex<Option<(i64, Instant)>>,
@@ -151,6 +154,8 @@ impl Heartbeater {
             peer_urls: config.peer_urls.clone(),
             // For 0.6.0, until `Gate::Since0_7`.
             knows_quotas: true,
+            txn_ops_max: config.max_txn_ops as u64,
+            request_bytes_max: config.max_request_bytes as u64,
             ..Default::default()
         };
         let status = ClusterStatus::new(myself(&request), &config.members, Instant::now());
@@ -159,6 +164,7 @@ impl Heartbeater {
             request,
             status: ArcSwap::from_pointee(status),
             held_back: OnceLock::new(),
+            lacks_users_for: OnceLock::new(),
             regions,
             last_backup: Mutex::default(),
             restores: AtomicUsize::new(0),
@@ -171,6 +177,11 @@ impl Heartbeater {
     /// Sets the function that reports which region delays watches here, if any. It is called for each heartbeat. Call this once.
     pub fn set_held_back(&self, source: impl Fn() -> Option<WatchDelay> + Send + Sync + 'static) {
         assert!(self.held_back.set(Box::new(source)).is_ok(), "the source is set once, where the proxy starts");
+    }
+
+    /// Sets the function that reports for how long this proxy has lacked users and roles. Call this once.
+    pub fn set_lacks_users_for(&self, source: impl Fn() -> Option<Duration> + Send + Sync + 'static) {
+        assert!(self.lacks_users_for.set(Box::new(source)).is_ok(), "the source is set once, where the proxy starts");
     }
 
     /// Records that a backup begins to read all keys at `revision`. Placement makes an event of it.
@@ -305,6 +316,7 @@ impl Heartbeater {
         ProxyHeartbeatRequest {
             backup_revision: backup.map_or(0, |(revision, _)| revision),
             broken_invariants: invariant::count(),
+            lacks_users_ms: self.lacks_users_for.get().and_then(|source| source()).map(|time| time.as_millis() as u64),
             certificate: cert_expiry::first_to_expire(),
             held_back_region: held_back.map_or(0, |held_back| held_back.region.0),
             held_back_ms: held_back.map_or(0, |held_back| held_back.held.as_millis() as u64),
@@ -399,6 +411,7 @@ impl ClusterStatus {
             raft_index: 0,
             stores: StoresSize::default(),
             full: Vec::new(),
+            has_space_for_all: true,
             blocked: Blocklist::default(),
             alarms: Vec::new(),
             closure: None,
@@ -427,6 +440,12 @@ impl ClusterStatus {
             raft_index: response.raft_index,
             stores: response.stores.unwrap_or(self.stores),
             full: self.still_full(response),
+            // A new leader has not heard from all stores yet.
+            has_space_for_all: if response.stores.is_some() {
+                response.has_space_for_all
+            } else {
+                self.has_space_for_all
+            },
             blocked: self.blocked.after(response.blocked.as_ref()),
             closure: Closure::of(closed_by, response.is_migration, &alarms),
             alarms,

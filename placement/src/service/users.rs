@@ -1,9 +1,13 @@
 //! Lets proxies change users and roles, and follow the changes.
 
+use braid_auth::PAGE_BYTES;
 use braid_proto::admin::TOOK_EFFECT;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::users_server::Users;
-use braid_proto::pb::{ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse};
+use braid_proto::pb::{
+    ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ReadUsersRequest,
+    ReadUsersResponse,
+};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
@@ -45,14 +49,28 @@ impl Users for PlacementService {
         // Only a request for the current state relies on this member's leadership (rule A1).
         let (header, term) =
             if request.at_once { self.context.confirmed_header().await } else { self.context.header() };
-        if request.cluster_id != 0 && request.cluster_id != self.context.cluster_id.0 {
-            let (theirs, ours) = (ClusterId(request.cluster_id), self.context.cluster_id);
-            return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
-        }
+        check_cluster(request.cluster_id, self.context.cluster_id)?;
         let answer = match term {
             Some(term) => users::follow(&self.context, term, &request).await,
             None => FollowUsersResponse::default(),
         };
         Ok(Response::new(FollowUsersResponse { header: Some(header), ..answer }))
     }
+
+    async fn read_users(&self, request: Request<ReadUsersRequest>) -> Result<Response<ReadUsersResponse>, Status> {
+        let request = request.into_inner();
+        check_cluster(request.cluster_id, self.context.cluster_id)?;
+        // Confirmed, so that no page is older than the one before.
+        let (header, term) = self.context.confirmed_header().await;
+        let page = term.map(|_| self.context.replica.read(|state| state.users().page(&request, PAGE_BYTES)));
+        Ok(Response::new(ReadUsersResponse { header: Some(header), ..page.unwrap_or_default() }))
+    }
+}
+
+/// Rejects a proxy that names another cluster.
+fn check_cluster(theirs: u64, ours: ClusterId) -> Result<(), Status> {
+    if theirs == 0 || theirs == ours.0 {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!("the proxy belongs to cluster {}, this is {ours}", ClusterId(theirs))))
 }

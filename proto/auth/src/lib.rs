@@ -11,6 +11,7 @@
 //! Errors and results are the same as etcd's. Tokens and passwords are handled by the proxies.
 
 mod change;
+mod pages;
 mod range_permissions;
 mod required_permissions;
 mod rows;
@@ -19,6 +20,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+pub use pages::{PAGE_BYTES, PageReader};
 pub use range_permissions::RangePermissions;
 pub use required_permissions::{Access, RequestedKeys, RequiredPermissions};
 pub use rows::{AuthRowError, AuthRowKey};

@@ -253,6 +253,8 @@ impl PlacementClient {
         /// Waits for changes of users and roles. No other member is asked meanwhile, because a leader without changes does not answer
         /// either.
         follow_users(UsersClient, FollowUsersRequest, IfNotDone) -> FollowUsersResponse;
+        /// Returns a page of users and roles.
+        read_users(UsersClient, pb::ReadUsersRequest, Freely) -> pb::ReadUsersResponse;
     }
 
     /// Changes members and alarms. Not repeated once it may have been executed, because the second time it is an error.

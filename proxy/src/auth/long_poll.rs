@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_auth::{AuthRowError, AuthRowKey, AuthStore};
-use braid_placement_client::PlacementClient;
+use braid_auth::{AuthRowError, AuthRowKey, AuthStore, PageReader};
+use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::cluster_version::Gate;
 use braid_proto::election_timing::{plus_elections, plus_round_trips};
 use braid_proto::id::ClusterId;
@@ -24,6 +24,8 @@ use super::{Auth, AuthCache, OFF, ON, RightsAge, UNHEARD};
 
 /// Time limit for a response. Placement delays it for up to a second.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2_000);
+/// Time limit for one page of users and roles, including the search for a new leader. All pages together have none.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// See [`Auth::try_catch_up`].
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 /// Pauses after requests without a response. They stay short, because a change waits for this proxy.
@@ -52,25 +54,28 @@ impl Auth {
         // Without the lock, a concurrent `on_response` could put them back in force.
         let _state = self.state.write();
         self.gate.store(UNHEARD, Ordering::Release);
+        self.load_failure.record("waiting for placement after its recovery");
     }
 
     /// Asks once.
     async fn poll(&self, placement: &PlacementClient, who: FollowUsersRequest, backoff: &mut Backoff) {
         let (asked, request) = (MonotonicTime::monotonic(), FollowUsersRequest { version: self.known(), ..who });
-        let response = placement.follow_users(request, Instant::now() + plus_round_trips(POLL_TIMEOUT)).await;
+        let response = request_users(placement, request, Instant::now() + plus_round_trips(POLL_TIMEOUT)).await;
         if placement.cluster_version().allows(Gate::Since0_7) {
             self.stop_expiring();
         }
         match response {
             Ok(response) => {
-                *backoff = BACKOFF;
                 self.on_response(request.version, response, asked);
+                if self.load_failure.get().is_none() {
+                    *backoff = BACKOFF;
+                    return;
+                }
             }
-            Err(error) => {
-                tracing::debug!(%error, "cannot get users and roles from placement");
-                tokio::time::sleep(backoff.advance()).await;
-            }
+            Err(error) if self.known().is_none() => self.load_failure.record(error),
+            Err(error) => tracing::debug!(%error, "cannot get users and roles from placement"),
         }
+        tokio::time::sleep(backoff.advance()).await;
     }
 
     /// `Gate::Since0_7`: all stores and sequencers check the versions that requests carry.
@@ -111,7 +116,7 @@ impl Auth {
         let mut backoff = BACKOFF;
         loop {
             let request = FollowUsersRequest { version: self.known(), at_once: true, ..Default::default() };
-            let response = placement.follow_users(request, deadline).await;
+            let response = timeout_at(deadline, request_users(placement, request, deadline)).await.ok()?;
             let response = response
                 .inspect_err(|error| tracing::debug!(%error, "cannot get users and roles from placement"))
                 .ok()?;
@@ -157,8 +162,11 @@ impl Auth {
         let replaces = if self.known().is_none() { Some(state.store.version()) } else { version };
         if is_next && let Err(why) = state.take(replaces, response.whole, &response.rows) {
             // The last known state is kept, and the sequencer refuses what it authorises.
-            tracing::error!(%why, "cannot read users and roles; is this server older than the placement members?");
+            self.load_failure.record(format_args!("{why}; is this server older than the placement members?"));
             return;
+        }
+        if is_next {
+            self.load_failure.clear();
         }
         if state.store.version() >= response.version && response.decide_ms > 0 {
             state.until = state.until.map(|_| asked.plus(Duration::from_millis(response.decide_ms.into())));
@@ -170,6 +178,25 @@ impl Auth {
         self.heard.send_replace(());
         if is_news {
             self.changed.send_replace(());
+        }
+    }
+}
+
+/// Sends `request`, and reads the pages if the rows are too many for its response. `deadline` limits only that response.
+pub(crate) async fn request_users(
+    placement: &PlacementClient,
+    request: FollowUsersRequest,
+    deadline: Instant,
+) -> Result<FollowUsersResponse, ClientError> {
+    let response = placement.follow_users(FollowUsersRequest { reads_pages: true, ..request }, deadline).await?;
+    if !response.needs_pages {
+        return Ok(response);
+    }
+    let mut reader = PageReader::new(request.cluster_id, request.version.filter(|_| !response.whole));
+    loop {
+        let page = placement.read_users(reader.request(), Instant::now() + plus_elections(PAGE_TIMEOUT)).await?;
+        if let Some(all) = reader.on_page(page) {
+            return Ok(FollowUsersResponse { decide_ms: response.decide_ms, ..all });
         }
     }
 }

@@ -28,7 +28,7 @@ async fn change(leader: &PlacementDriver, change: Change) -> Result<ChangeUsersR
 
 async fn follow(leader: &PlacementDriver, version: Option<u64>) -> FollowUsersResponse {
     let service = PlacementService::new(Arc::clone(&leader.context));
-    let request = FollowUsersRequest { cluster_id: CLUSTER.0, member_id: 1, life: 7, version, at_once: false };
+    let request = FollowUsersRequest { cluster_id: CLUSTER.0, member_id: 1, life: 7, version, ..Default::default() };
     service.follow_users(Request::new(request)).await.expect("answered").into_inner()
 }
 

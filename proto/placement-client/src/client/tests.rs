@@ -102,6 +102,7 @@ methods! { Placement:
 methods! { Users:
     change_users(ChangeUsersRequest) -> ChangeUsersResponse;
     follow_users(FollowUsersRequest) -> FollowUsersResponse;
+    read_users(pb::ReadUsersRequest) -> ReadUsersResponse;
 }
 
 macro_rules! admin {
