@@ -55,6 +55,8 @@ macro_rules! admin_calls {
             region_transfer_leader(AdminTransferLeaderRequest) -> AdminTransferLeaderResponse: order, Freely;
             /// Starts an operator on a region. The second time it fails, because the first one is in the way.
             region_plan(RegionPlanRequest) -> RegionPlanResponse: order, IfNotDone;
+            /// What an order would do, and its risks.
+            dry_run(DryRunRequest) -> DryRunResponse: question, Freely;
             /// Spreads regions over the stores again.
             scatter(ScatterRequest) -> ScatterResponse: order, Freely;
             /// Schedulers and their settings.

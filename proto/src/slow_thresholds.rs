@@ -2,6 +2,8 @@
 //!
 //! Cheap reactions come first. Leaders leave a store last.
 
+use std::time::Duration;
+
 use crate::pb::StorePace;
 
 /// A disk with such syncs is tested while it is idle, so that its recovery becomes known.
@@ -20,6 +22,14 @@ const _: () = assert!(DOUBTFUL_SYNC_MS < SATURATED_SYNC_MS);
 const _: () = assert!(DOUBTFUL_SYNC_MS <= DEGRADED_SYNC_MS / 2 && DEGRADED_SYNC_MS < SLOW_MS);
 const _: () = assert!(SATURATED_SYNC_MS < SLOW_MS / 2 && SLOW_MS <= SLOW_ROUND_TRIP_MS);
 
+/// A disk whose syncs take this long is stalled: no quorum can rely on it.
+pub const STALLED_SYNC_MS: u32 = 1_000;
+/// A store that needs this long to apply an entry lags. A burst of writes takes less.
+pub const LAGGING_APPLY_MS: u32 = 5_000;
+const _: () = assert!(SLOW_MS < STALLED_SYNC_MS);
+/// A link between two stores or members counts as broken after this long without contact. A restart or a reconnect takes less.
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+
 /// A process whose workers wake up this late is short of CPU.
 pub const LATE_WORKERS_MS: u32 = 20;
 /// So is one that uses up its CPU quota in this many of a hundred periods.
@@ -29,12 +39,10 @@ pub const THROTTLED_PERCENT: u32 = 25;
 pub const OCCUPIED_PERCENT: u32 = 35;
 /// From this usage on, a store delays its own work.
 pub const BUSY_PERCENT: u32 = 60;
-/// Leaders gather while their store uses less.
-pub const GATHER_PERCENT: u32 = 70;
 /// A process that uses this much of its CPU, or of its memory, has none to spare.
 pub const SATURATED_PERCENT: u32 = 90;
 const _: () = assert!(OCCUPIED_PERCENT < BUSY_PERCENT);
-const _: () = assert!(BUSY_PERCENT < GATHER_PERCENT && GATHER_PERCENT < SATURATED_PERCENT);
+const _: () = assert!(BUSY_PERCENT < SATURATED_PERCENT);
 
 impl StorePace {
     /// How long a thread of the store waits for a CPU. The raft thread also waits for syncs, so their time is subtracted from its delay.

@@ -39,6 +39,7 @@ pub mod plan;
 pub mod preference;
 mod priority;
 pub mod replaced_stores;
+pub mod risks;
 mod scatter_state;
 pub mod scheduler;
 pub mod schedulers;
@@ -248,6 +249,7 @@ impl Planner {
         self.map.form_copysets(self.config.replicas, |store| {
             has_copysets && !self.config.should_replace_store(store, now_ms)
         });
+        schedulers::load::gathering::update(&mut self.map, &self.config, self.paused.contains(&SchedulerKind::Leaders), now_ms);
         schedulers::low_space::update_limits(&mut self.map, &self.config, now_ms);
         self.resume_moves(now_ms);
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
@@ -277,6 +279,23 @@ impl Planner {
     /// Runs repair between ticks, up to the limit of operators in progress.
     pub fn repair_now(&mut self, now_ms: u64) -> Vec<OperatorOrder> {
         self.run(SchedulerKind::Repair, self.config.operators_max, now_ms)
+    }
+
+    /// Starts further transfers while leaders are being released. One tick starts too few for a store with hundreds of leaders.
+    fn continue_release(&mut self, now_ms: u64) -> Vec<OperatorOrder> {
+        let mut orders = Vec::new();
+        for kind in [SchedulerKind::Hot, SchedulerKind::Leaders] {
+            if self.map.gathering.is_releasing(now_ms) && !self.is_paused(kind) {
+                // Two for each completed transfer, so that their number grows to `operators_max`.
+                orders.extend(self.run(kind, 2, now_ms));
+            }
+        }
+        orders
+    }
+
+    /// On which stores leaders are gathered, and why; `None` if they are not.
+    pub fn gathering(&self) -> Option<String> {
+        schedulers::load::gathering::describe(&self.map)
     }
 
     /// Finds out which stores are slow. While the scheduler that moves leaders off slow stores is paused, no store counts as slow.

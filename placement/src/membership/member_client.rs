@@ -9,6 +9,7 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::{Domain, EventLogCopy, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
 use braid_proto::service::BoxFuture;
+use braid_proto::slow_thresholds::UNREACHABLE_AFTER;
 use tonic::{Code, Status};
 
 use crate::membership::member_list::MemberConfig;
@@ -36,6 +37,11 @@ pub trait MemberRpc: Send + Sync + 'static {
     /// The current address of a member, which may have moved since its address was configured here.
     fn addr_of(&self, member: &MemberConfig) -> String {
         member.peer_addr.clone()
+    }
+
+    /// The members that the member `own`, which runs in this process, has not reached or heard for some seconds.
+    fn unreachable_from(&self, _own: u64) -> Vec<u64> {
+        Vec::new()
     }
 }
 
@@ -87,6 +93,12 @@ impl MemberRpc for GrpcMemberRpc {
     fn addr_of(&self, member: &MemberConfig) -> String {
         let known = self.addresses.get(Domain::Placement, member.id);
         known.map_or_else(|| member.peer_addr.clone(), |addr| addr.to_string())
+    }
+
+    fn unreachable_from(&self, own: u64) -> Vec<u64> {
+        let contacts = self.addresses.contacts(Domain::Placement, own).into_iter();
+        let broken = contacts.filter(|contact| contact.not_reached.max(contact.not_heard) >= UNREACHABLE_AFTER);
+        broken.map(|contact| contact.host).collect()
     }
 }
 

@@ -21,6 +21,7 @@ use crate::upgrade;
 
 pub mod audit;
 mod balance;
+mod dry_run;
 pub mod health;
 mod members;
 mod quotas;
@@ -95,6 +96,7 @@ impl Admin for AdminService {
     async fn store_list(&self, _: Request<StoreListRequest>) -> Result<Response<StoreListResponse>, Status> {
         answer!(self, StoreListResponse, |context, term, answer| {
             answer.stores = stores::list(context, term);
+            answer.gathering = context.leader_cache(term).dispatch.planner().gathering().unwrap_or_default();
             let members = members::last_known(context, term);
             answer.tolerance = tolerance::evaluate(context, &context.leader_cache(term), &members);
         })
@@ -118,10 +120,6 @@ impl Admin for AdminService {
     async fn region_list(&self, request: Request<RegionListRequest>) -> Result<Response<RegionListResponse>, Status> {
         answer!(self, RegionListResponse, |context, term, answer| {
             answer.regions = regions::list(context, term, &request.into_inner());
-            let (leader_cache, now) = (context.leader_cache(term), Instant::now());
-            for state in &mut answer.regions {
-                unresponsive::correct(state, |store| leader_cache.liveness.is_up(store, now));
-            }
         })
     }
 
@@ -149,6 +147,15 @@ impl Admin for AdminService {
         answer!(self, RegionPlanResponse, |context, term, answer| {
             match regions::plan(context, term, request.into_inner()).await {
                 Ok(operator) => answer.operator = Some(operator),
+                Err(failed) => answer.failed = failed,
+            }
+        })
+    }
+
+    async fn dry_run(&self, request: Request<DryRunRequest>) -> Result<Response<DryRunResponse>, Status> {
+        answer!(self, DryRunResponse, |context, term, answer| {
+            match dry_run::run(context, term, request.into_inner()).await {
+                Ok(verdict) => answer = DryRunResponse { header: answer.header, ..verdict },
                 Err(failed) => answer.failed = failed,
             }
         })

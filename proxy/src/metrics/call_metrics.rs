@@ -144,6 +144,7 @@ const METHODS: [(&str, &[&str]); 9] = [
             "RegionSplit",
             "RegionTransferLeader",
             "RegionPlan",
+            "DryRun",
             "Scatter",
             "SchedulerList",
             "SchedulerSet",

@@ -7,6 +7,7 @@ use crate::harness::{NO_FAILOVER, TestCluster, cases, wait_for};
 
 mod bundle;
 mod commands;
+mod dry_run;
 mod leaders;
 mod stores;
 

@@ -14,7 +14,7 @@ use braid_proto::pb::{
 };
 use tokio::time::Instant;
 
-use super::{AdminFailure, not_committed, texts};
+use super::{AdminFailure, not_committed, texts, unresponsive};
 use crate::context::{LeaderCache, PlacementContext};
 use crate::dispatch::id_pool;
 
@@ -54,7 +54,9 @@ pub fn list(context: &PlacementContext, term: Term, request: &RegionListRequest)
         .take(limit)
         .map(|known| {
             let operator = operators.on(known.id()).map(|operator| texts::running(operator, now_ms));
-            RegionState { operator, ..known.state() }
+            let mut state = RegionState { operator, ..known.state() };
+            unresponsive::correct(&mut state, |store| leader_cache.liveness.is_up(store, now));
+            state
         })
         .collect()
 }
@@ -65,33 +67,56 @@ pub async fn plan(
     term: Term,
     request: RegionPlanRequest,
 ) -> Result<OperatorState, AdminFailure> {
-    let wanted = request.plan.ok_or("the request specifies no region operation")?;
     context.leader_cache(term).dispatch.ready()?;
-    let (Wanted::AddPeer(AddPeer { region_id, .. })
-    | Wanted::RemovePeer(RemovePeer { region_id, .. })
-    | Wanted::MovePeer(MovePeer { region_id, .. })
-    | Wanted::Merge(MergeInto { region_id, .. })) = &wanted;
     id_pool::refill(context, term).await.map_err(not_committed)?;
+    let wanted = awaited(context, term, request).await?;
+    let mut leader_cache = context.leader_cache(term);
+    let plan = plan_for(context, &leader_cache, wanted)?;
+    begin(context, &mut leader_cache, plan)
+}
+
+/// Fails as [`plan`] would, but starts nothing. Returns the region of the request.
+pub async fn check_plan(
+    context: &PlacementContext,
+    term: Term,
+    request: RegionPlanRequest,
+) -> Result<RegionId, AdminFailure> {
+    context.leader_cache(term).dispatch.ready()?;
+    let wanted = awaited(context, term, request).await?;
+    let leader_cache = context.leader_cache(term);
+    let region = plan_for(context, &leader_cache, wanted)?.region;
+    leader_cache.dispatch.planner().operators().busy(region).map_or(Ok(region), Err)
+}
+
+/// The operation in `request`, once it can be judged.
+async fn awaited(context: &PlacementContext, term: Term, request: RegionPlanRequest) -> Result<Wanted, AdminFailure> {
+    let wanted = request.plan.ok_or("the request specifies no region operation")?;
     // Only these two are rejected if followers lag.
-    match &wanted {
-        Wanted::RemovePeer(_) => caught_up(context, term, &[RegionId(*region_id)]).await,
-        Wanted::Merge(merge) => caught_up(context, term, &[RegionId(*region_id), RegionId(merge.target_id)]).await,
+    match wanted {
+        Wanted::RemovePeer(remove) => caught_up(context, term, &[RegionId(remove.region_id)]).await,
+        Wanted::Merge(merge) => caught_up(context, term, &[RegionId(merge.region_id), RegionId(merge.target_id)]).await,
         Wanted::AddPeer(_) | Wanted::MovePeer(_) => {}
     }
-    let mut leader_cache = context.leader_cache(term);
-    let plan = match wanted {
+    Ok(wanted)
+}
+
+fn plan_for(
+    context: &PlacementContext,
+    leader_cache: &LeaderCache,
+    wanted: Wanted,
+) -> Result<OperatorPlan, AdminFailure> {
+    match wanted {
         Wanted::AddPeer(AddPeer { region_id, store_id }) => {
-            add(context, &leader_cache, RegionId(region_id), StoreId(store_id))
+            add(context, leader_cache, RegionId(region_id), StoreId(store_id))
         }
         Wanted::RemovePeer(RemovePeer { region_id, store_id }) => {
-            drop_peer(&leader_cache, RegionId(region_id), StoreId(store_id))
+            drop_peer(leader_cache, RegionId(region_id), StoreId(store_id))
         }
-        Wanted::MovePeer(wanted) => move_peer(context, &leader_cache, &wanted),
+        Wanted::MovePeer(wanted) => move_peer(context, leader_cache, &wanted),
         Wanted::Merge(MergeInto { region_id, target_id }) => {
-            merge(&leader_cache, RegionId(region_id), RegionId(target_id))
+            merge(leader_cache, RegionId(region_id), RegionId(target_id))
         }
-    }?;
-    begin(context, &mut leader_cache, plan)
+    }
 }
 
 /// Waits a moment for followers that seem to lag: to a new leader, every follower that has not answered yet seems to lag. If one really
@@ -141,6 +166,20 @@ fn region(leader_cache: &LeaderCache, id: RegionId) -> Result<&RegionView, Admin
     })
 }
 
+/// Fails if most of a region's voters are on unresponsive stores. Such a region can carry out no order.
+fn check_quorum(leader_cache: &LeaderCache, region: &RegionView) -> Result<(), AdminFailure> {
+    let (voters, now) = (region.voter_stores(), Instant::now());
+    let up = voters.iter().filter(|store| leader_cache.liveness.is_up(**store, now)).count();
+    if up >= region.quorum() {
+        return Ok(());
+    }
+    Err(format!(
+        "{} has no quorum: {up} of its {} voters respond, so it has no leader; `braid admin health` shows what to do",
+        region.id(),
+        voters.len()
+    ))
+}
+
 fn holds(region: &RegionView, store: StoreId) -> Result<(), AdminFailure> {
     match region.reported.region.peer_on(store) {
         Some(_) => Ok(()),
@@ -181,6 +220,7 @@ fn add(
 ) -> Result<OperatorPlan, AdminFailure> {
     let region = region(leader_cache, id)?;
     check_accepts_peer(context, leader_cache, region, store)?;
+    check_quorum(leader_cache, region)?;
     let planner = leader_cache.dispatch.planner();
     let replicas = planner.config().replicas;
     if region.voters().count() >= replicas && !planner.is_paused(SchedulerKind::Repair) {
@@ -202,6 +242,7 @@ fn move_peer(
     let region = region(leader_cache, RegionId(wanted.region_id))?;
     holds(region, from)?;
     check_accepts_peer(context, leader_cache, region, to)?;
+    check_quorum(leader_cache, region)?;
     if !region.voter_stores().contains(&from) {
         return Err(format!("the peer of {} on {from} is a learner: remove it instead", region.id()));
     }

@@ -22,6 +22,7 @@ const ALL: &str = "all";
 /// What each scheduler does or waits for, and all settings.
 pub fn list(context: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec<SettingState>) {
     context.resync(term);
+    let settings = settings(context, term);
     let leader_cache = context.leader_cache(term);
     let (dispatch, now_ms) = (&leader_cache.dispatch, leader_cache.dispatch.now_ms());
     let unready = dispatch.ready().err();
@@ -38,8 +39,13 @@ pub fn list(context: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec
         },
         started: said.started,
     });
+    (schedulers.collect(), settings)
+}
+
+/// All settings, including quotas.
+pub fn settings(context: &PlacementContext, term: Term) -> Vec<SettingState> {
     // What an administrator has set is shown also while there are too few servers for it.
-    let mut shown = dispatch.settings().clone();
+    let mut shown = context.leader_cache(term).dispatch.settings().clone();
     shown.config.replicas = context.replica.read(member_list::replicas_set).unwrap_or(shown.config.replicas);
     let defaults = defaults(context);
     let settings = settings::TABLE.iter().map(|setting| SettingState {
@@ -49,7 +55,7 @@ pub fn list(context: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec
         default_value: setting.value(&defaults),
     });
     let quotas = context.replica.read(|state| quotas::settings::listed(state.quotas()));
-    (schedulers.collect(), settings.chain(quotas).collect())
+    settings.chain(quotas).collect()
 }
 
 /// The settings that apply if no administrator has changed them.
@@ -171,6 +177,13 @@ fn check_leaders(
         }
     }
     Ok(())
+}
+
+/// Fails as [`set`] would for this replication factor, while the repair scheduler is paused.
+pub fn check_replication_factor(context: &PlacementContext, term: Term, replicas: u32) -> Result<(), AdminFailure> {
+    let wanted = defaults(context).with([("replicas", replicas.to_string().as_str())])?.config.replicas;
+    let now = context.leader_cache(term).dispatch.settings().config.replicas;
+    check_replicas(&ReplicaCountChange { now, wanted, founded: context.setup.defaults.config.replicas, deletes: false })
 }
 
 /// A change of the number of replicas.

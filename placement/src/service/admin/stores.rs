@@ -6,6 +6,7 @@ use braid_planner::map::WEIGHT_MIN;
 use braid_planner::{SchedulerKind, StoreView};
 use braid_proto::admin::EVICT_LABEL;
 use braid_proto::id::{StoreId, Term};
+use braid_proto::length_limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
     DrainProgress, RemoveStore, SetStore, StoreRemoveRequest, StoreSetRequest, StoreState, StoredDrain,
@@ -23,9 +24,6 @@ use crate::state::StoreRecord;
 
 /// The largest weight: such a store gets a thousand times as much as one of weight 1.
 const WEIGHT_MAX: f64 = 1_000.0;
-/// How many labels a store can have, and how long their names and values can be. They are part of every heartbeat's response.
-const LABELS_MAX: usize = 64;
-const LABEL_BYTES_MAX: usize = 256;
 
 /// Every store that ever joined.
 pub fn list(context: &PlacementContext, term: Term) -> Vec<StoreState> {
@@ -65,7 +63,8 @@ fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> Stor
         weight: seen.map_or(record.weight, |seen| seen.data_weight),
         drain,
         replicas: held.replicas as u32,
-        leaders: held.leaders as u32,
+        // The last reports of an unresponsive store stay until other leaders report, which takes a quorum.
+        leaders: if leader_cache.liveness.is_up(id, now) { held.leaders as u32 } else { 0 },
         bytes: held.reported_bytes,
         ops_per_second: load.ops,
         written_per_second: load.written,
@@ -74,6 +73,8 @@ fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> Stor
         name: record.name,
         unknown: unknown.to_owned(),
         location: seen.iter().flat_map(|seen| seen.labels.clone()).collect(),
+        unreachable_stores: leader_cache.liveness.links(id).iter().map(|link| link.store_id).collect(),
+        pace: Some(leader_cache.liveness.pace(id)),
     }
 }
 
@@ -92,7 +93,7 @@ pub async fn set(context: &PlacementContext, term: Term, request: StoreSetReques
     context.resync(term);
     let mut begun = None;
     if request.drain == Some(true) && record.drain.is_none() {
-        begun = Some(begin_drain(context, term, id)?);
+        begun = Some(begin_drain(context, term, id, &[])?);
     }
     let StoreSetRequest { store_id, mut labels, weight, drain } = request;
     let evict_leaders = take_eviction(&mut labels, &record);
@@ -151,13 +152,28 @@ fn check_labels(record: &StoreRecord, request: &StoreSetRequest) -> Result<(), A
     }
 }
 
-/// What a store has when its drain starts. Fails if there are not enough other stores for its replicas.
-fn begin_drain(context: &PlacementContext, term: Term, id: StoreId) -> Result<StoredDrain, AdminFailure> {
+/// Fails as [`set`] would if it began to drain the stores `ids` one after the other.
+pub fn check_drains(context: &PlacementContext, term: Term, ids: &[StoreId]) -> Result<(), AdminFailure> {
+    for (at, id) in ids.iter().enumerate() {
+        if known(context, *id)?.drain.is_none() {
+            begin_drain(context, term, *id, &ids[..at])?;
+        }
+    }
+    Ok(())
+}
+
+/// What a store has when its drain starts. Fails if there are not enough other stores for its replicas, without those in `also_drained`.
+fn begin_drain(
+    context: &PlacementContext,
+    term: Term,
+    id: StoreId,
+    also_drained: &[StoreId],
+) -> Result<StoredDrain, AdminFailure> {
     let leader_cache = context.leader_cache(term);
     leader_cache.dispatch.ready()?;
     let (map, replicas) = (leader_cache.map(), leader_cache.dispatch.settings().config.replicas);
     let others = map.stores().filter(|other| other.id != id && !other.draining && other.may_come_back());
-    let (others, store) = (others.count(), map.store(id));
+    let (others, store) = (others.filter(|other| !also_drained.contains(&other.id)).count(), map.store(id));
     let held = store.map_or((0, 0), |store| (store.replicas.len() as u64, store.leaders.len() as u64));
     if others < replicas && held.0 > 0 {
         return Err(format!(
@@ -172,9 +188,8 @@ fn begin_drain(context: &PlacementContext, term: Term, id: StoreId) -> Result<St
 pub async fn remove(context: &PlacementContext, term: Term, request: StoreRemoveRequest) -> Result<(), AdminFailure> {
     let id = StoreId(request.store_id);
     let turn = context.lock_changes().await?;
-    known(context, id)?;
     context.resync(term);
-    may_be_removed(context, term, id, request.force)?;
+    check_removal(context, term, id, request.force)?;
     let why = "an administrator removed it".to_owned();
     let remove = Op::RemoveStore(RemoveStore { store_id: id.0, why });
     context.commit_locked(turn, term, remove).await.map_err(not_committed)?;
@@ -183,7 +198,9 @@ pub async fn remove(context: &PlacementContext, term: Term, request: StoreRemove
     Ok(())
 }
 
-fn may_be_removed(context: &PlacementContext, term: Term, id: StoreId, force: bool) -> Result<(), AdminFailure> {
+/// Fails if [`remove`] must not remove the store.
+pub fn check_removal(context: &PlacementContext, term: Term, id: StoreId, force: bool) -> Result<(), AdminFailure> {
+    known(context, id)?;
     let gone = context.replica.read(membership::leave::leaving_stores);
     let leader_cache = context.leader_cache(term);
     leader_cache.dispatch.ready()?;

@@ -146,12 +146,15 @@ pub enum AdminCommand {
 /// `braid admin can-stop`.
 #[derive(Args, Clone, Debug)]
 pub struct CanStopArgs {
-    /// Servers, stores or placement members that would be stopped together [default: any one, as in a rolling restart]
-    #[arg(value_name = "NAME")]
-    pub names: Vec<String>,
-    /// Processes that will be down by then; names that the cluster does not know are ignored
+    /// Servers, stores or placement members that would be stopped together, by name, id or peer URL [default: any one, as in a rolling restart]
+    #[arg(value_name = "NAME", value_delimiter = ',')]
+    pub names: Vec<store::StoreSelector>,
+    /// Processes that will be down by then
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    pub without: Vec<String>,
+    pub without: Vec<store::StoreSelector>,
+    /// Leave out entries of --without that the cluster does not know, such as servers that never joined
+    #[arg(long, requires = "without")]
+    pub allow_unknown: bool,
     /// Wait until they can be stopped
     #[arg(long)]
     pub wait: bool,

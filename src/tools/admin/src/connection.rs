@@ -33,7 +33,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Interval of the pings that notice a dead endpoint during a long call.
 pub const KEEPALIVE: Duration = Duration::from_secs(45);
 /// The pauses before an order that came too early is repeated.
-const EARLY: Backoff = Backoff::from_millis(50, 1_000);
+pub const EARLY: Backoff = Backoff::from_millis(50, 1_000);
 
 /// The cluster's admin service.
 pub struct AdminSession {
@@ -46,8 +46,8 @@ pub struct AdminSession {
     done: Option<String>,
 }
 
-/// An endpoint, or the placement leader behind it, does not know the call. `Gate::Since0_7`: only `upgrade` tells this from other
-/// errors.
+/// An endpoint, or the placement leader behind it, does not know the call. `Gate::Since0_7`: only `upgrade` and dry runs tell this
+/// from other errors.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct UnsupportedError(String);

@@ -2,7 +2,7 @@
 //!
 //! 1. `connection` calls placement's leader through an endpoint that answers. `rpc` maps each request to its gRPC call.
 //! 2. A command sends requests and turns the results into an [`output`]: a table for people, JSON for programs.
-//! 3. Commands that cannot be undone ask for confirmation (`confirm`); long-running ones can be followed (`follow`).
+//! 3. Commands print the risks that placement finds, and ask for confirmation (`dry_run`); long-running ones can be followed (`follow`).
 //!
 //! Exit codes: 0 if the command did what was asked, 1 if it was rejected or a check found a problem, 2 for an invalid command line. Only
 //! `health` has its own.
@@ -23,6 +23,7 @@ mod bundle;
 mod cluster;
 mod connection;
 mod credential;
+mod dry_run;
 mod follow;
 mod member;
 mod operator;
@@ -32,7 +33,6 @@ mod recent;
 mod recover;
 pub mod redact;
 mod region;
-mod removal_risk;
 mod rpc;
 mod scheduler;
 pub mod stderr;

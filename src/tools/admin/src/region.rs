@@ -1,16 +1,16 @@
 //! `braid admin region`.
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::dry_run_request::Order;
 use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{AddPeer, MergeInto, MovePeer, RegionListRequest, RemovePeer};
+use braid_proto::pb::{AddPeer, MergeInto, MovePeer, RegionPlanRequest, RemovePeer};
 
-use super::confirm::confirm;
 use super::connection::AdminSession;
+use super::dry_run;
 use super::output::print;
-use super::removal_risk;
 use super::store;
-use super::store::list::StoreList;
+use crate::args::ConfirmArgs;
 use crate::args::region::{RegionCommand, RegionListArgs, RegionListFlags};
 use crate::args::store::StoreSelector;
 use crate::args::types::{IdArg, OutputFormat};
@@ -55,20 +55,19 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: R
             plan::run(connection, output, Plan::AddPeer(AddPeer { region_id, store_id }), &what, wait).await
         }
         RegionCommand::RemovePeer { id: IdArg(region_id), store, wait, yes } => {
-            let stores = store::list::run(connection).await?;
-            let store_id = stores.resolve(&store)?.id;
+            let store_id = store_id(connection, &store).await?;
             let what = format!("remove the peer of {} on {}", RegionId(region_id), StoreId(store_id));
-            if !yes.yes {
-                confirm(false, &what, &describe_remaining(connection, &stores, region_id, store_id).await?)?;
-            }
-            plan::run(connection, output, Plan::RemovePeer(RemovePeer { region_id, store_id }), &what, wait).await
+            let plan = Plan::RemovePeer(RemovePeer { region_id, store_id });
+            confirm(connection, plan, &what, yes).await?;
+            plan::run(connection, output, plan, &what, wait).await
         }
-        RegionCommand::MovePeer { id: IdArg(region_id), from, to, wait } => {
+        RegionCommand::MovePeer { id: IdArg(region_id), from, to, wait, yes } => {
             let stores = store::list::run(connection).await?;
             let (from_store, to_store) = (stores.resolve(&from)?.id, stores.resolve(&to)?.id);
             let (from, to) = (StoreId(from_store), StoreId(to_store));
             let what = format!("move the peer of {} from {from} to {to}", RegionId(region_id));
             let plan = Plan::MovePeer(MovePeer { region_id, from_store, to_store });
+            confirm(connection, plan, &what, yes).await?;
             plan::run(connection, output, plan, &what, wait).await
         }
         RegionCommand::Scatter(args) => print(output, &scatter::run(connection, args).await?),
@@ -89,17 +88,11 @@ async fn resolve_list_flags(connection: &mut AdminSession, flags: RegionListFlag
     Ok(RegionListArgs { start, end, store, sort, limit })
 }
 
-/// What a region keeps without its replica on a store.
-async fn describe_remaining(
-    connection: &mut AdminSession,
-    stores: &StoreList,
-    region_id: u64,
-    store_id: u64,
-) -> Result<String> {
-    let answer = connection.query(RegionListRequest { region_id, ..Default::default() }).await?;
-    let region = answer.regions.into_iter().next().and_then(|state| state.report?.region);
-    let region = region.with_context(|| {
-        format!("there is no region {}; `braid admin region list` shows the regions", RegionId(region_id))
-    })?;
-    Ok(removal_risk::without_one(StoreId(store_id), &region, |id| stores.title_of(id)))
+/// Has the administrator accept the risks of `plan`.
+async fn confirm(connection: &mut AdminSession, plan: Plan, what: &str, yes: ConfirmArgs) -> Result<()> {
+    if yes.yes {
+        return Ok(());
+    }
+    let order = Order::RegionPlan(RegionPlanRequest { plan: Some(plan) });
+    dry_run::confirm_risks(what, &dry_run::accepted(connection, order, what).await?)
 }

@@ -4,12 +4,12 @@ use std::collections::HashMap;
 
 use anyhow::{Result, bail, ensure};
 use braid_proto::id::StoreId;
-use braid_proto::pb::{RegionListRequest, StoreRemoveRequest, StoreSetRequest};
+use braid_proto::pb::dry_run_request::Order;
+use braid_proto::pb::{StoreRemoveRequest, StoreSetRequest};
 
-use super::confirm::confirm;
 use super::connection::AdminSession;
+use super::dry_run;
 use super::output::print;
-use super::removal_risk;
 use super::table::span;
 use crate::args::store::{LabelChange, StoreCommand};
 use crate::args::types::OutputFormat;
@@ -21,7 +21,7 @@ pub mod list;
 pub mod view;
 
 use list::StoreList;
-use view::{StoreShow, StoreStateView};
+use view::StoreShow;
 
 /// Runs one command. Commands that change something then show the store.
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: StoreCommand) -> Result<()> {
@@ -52,8 +52,8 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: S
             return drain::stop(connection, output, stores.resolve(&store)?.id).await;
         }
         StoreCommand::Drain { store, and_higher: true, wait, yes, .. } => {
-            let drained = drain::begin(connection, output, &stores, stores.numbered_from(&store)?, wait, yes).await?;
-            return print(output, &StoreList { stores: drained, all: true, tolerance: None });
+            let drained = drain::begin(connection, output, stores.numbered_from(&store)?, wait, yes).await?;
+            return print(output, &StoreList { stores: drained, all: true, ..StoreList::default() });
         }
         StoreCommand::Drain { store, wait, yes, .. } => {
             let store = stores.resolve(&store)?;
@@ -62,19 +62,22 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: S
                 "cannot drain {}: it has been removed, and its replicas are rebuilt elsewhere",
                 store.title()
             );
-            let drained = drain::begin(connection, output, &stores, vec![store], wait, yes).await?;
+            let drained = drain::begin(connection, output, vec![store], wait, yes).await?;
             return drained.into_iter().try_for_each(|store| print(output, &StoreShow { store }));
         }
         StoreCommand::Remove { store, force, yes } => {
             let store = stores.resolve(&store)?;
+            let (request, what) =
+                (StoreRemoveRequest { store_id: store.id, force }, format!("remove {}", store.title()));
             if !yes.yes {
-                let held = RegionListRequest { store_id: store.id, ..Default::default() };
-                let held = connection.query(held).await?.regions;
-                let left = removal_risk::without_store(StoreId(store.id), &held, |id| stores.state_of(id));
-                confirm(false, &format!("remove {}", store.title()), &risk(store, &left))?;
+                let mut verdict = dry_run::accepted(connection, Order::StoreRemove(request), &what).await?;
+                let heard = span(store.seconds_since_heartbeat);
+                let state =
+                    format!("{} is {}, last heard from {heard} ago. {}", store.title(), store.state, verdict.effect);
+                verdict.effect = state.trim_end().to_owned();
+                dry_run::confirm_risks(&what, &verdict)?;
             }
-            let request = StoreRemoveRequest { store_id: store.id, force };
-            connection.execute(request, format_args!("remove {}", store.title())).await?;
+            connection.execute(request, what).await?;
             store.id
         }
     };
@@ -93,24 +96,9 @@ fn changes(labels: Vec<LabelChange>) -> Result<HashMap<String, String>> {
     Ok(changes)
 }
 
-/// The consequences of removing a store. `left`: what happens to the regions with a replica there.
-fn risk(store: &StoreStateView, left: &str) -> String {
-    let known = match store.unknown.as_str() {
-        "" => left.to_owned(),
-        why => format!("It may hold replicas unknown to placement: {why}. Known impact: {left}"),
-    };
-    format!(
-        "{} is {}, last heard from {} ago. {known} The store can never rejoin: once no region needs it, its data directory is rejected.",
-        store.title(),
-        store.state,
-        span(store.seconds_since_heartbeat),
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use view::tests::store;
 
     #[test]
     fn a_label_is_given_once() {
@@ -118,21 +106,5 @@ mod tests {
         let both = read(&["zone=a", "rack="]).unwrap();
         assert_eq!((both["zone"].as_str(), both["rack"].as_str()), ("a", ""));
         assert_eq!(read(&["a=1", "a="]).unwrap_err().to_string(), "label a is specified more than once");
-    }
-
-    #[test]
-    fn the_risk_of_a_removal_names_what_is_there() {
-        let said = risk(&store(3, "down", None), "It holds no replicas.");
-        assert!(
-            said.starts_with("store-3 (s3) is down, last heard from 0 s ago. It holds no replicas. The store can"),
-            "{said}"
-        );
-        let unsure =
-            StoreStateView { unknown: "no leader has spoken of all keys".to_owned(), ..store(3, "down", None) };
-        let said = risk(&unsure, "It holds no replicas.");
-        assert!(
-            said.contains("It may hold replicas unknown to placement: no leader has spoken of all keys. Known impact"),
-            "{said}"
-        );
     }
 }

@@ -151,6 +151,8 @@ fn regions_change(cluster: &TestCluster) {
     });
 
     // One replica less, and back again.
+    let asks = cluster.admin_rejects(&["region", "remove-peer", &right_id, "--store", &leader.to_string()]);
+    assert!(asks.contains("needs --yes") && asks.contains("keeps 2 of 3 replicas, on s"), "{asks}");
     let removed = cluster.admin(&[
         "region",
         "remove-peer",
@@ -211,7 +213,7 @@ fn wrong_uses(cluster: &TestCluster) {
         (&["store", "weight", "store-1", "0"], "drain a store to empty it"),
         (&["store", "drain", "store-1"], "add a store first"),
         (&["store", "drain", "s99"], list),
-        (&["store", "remove", "store-1"], "3 regions will have 2 of 3 replicas until the missing ones are rebuilt"),
+        (&["store", "remove", "store-1"], &format!("braid admin store drain s{one}")),
         (&["store", "remove", "store-1", "--yes"], &format!("braid admin store drain s{one}")),
         (&["region", "show", "999"], regions_are),
         (&["region", "list", "--start", "b", "--end", "a"], "--start must sort before --end"),
@@ -223,7 +225,7 @@ fn wrong_uses(cluster: &TestCluster) {
         ),
         (&["region", "move-peer", &first, "--from", "store-1", "--to", "s99"], list),
         (&["region", "add-peer", &first, "--store", "store-1"], &format!("s{one} already holds a peer")),
-        (&["region", "remove-peer", &first, "--store", "store-1"], "keeps 2 of 3 replicas, on s"),
+        (&["region", "remove-peer", &first, "--store", "store-1"], "the repair scheduler would add one again"),
         (&["region", "remove-peer", &first, "--store", "store-1", "--yes"], "the repair scheduler would add one again"),
         (&["region", "scatter", "999"], regions_are),
         (&["scheduler", "pause", "everything"], "choose from repair, "),

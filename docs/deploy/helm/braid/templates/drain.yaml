@@ -36,6 +36,6 @@ spec:
   {{- range untilStep (int $it.of.replicas) (int (include "braid.now" $it)) 1 }}
   {{- $leaving = append $leaving (printf "%s-%d" (include "braid.part" $it) .) }}
   {{- end }}
-  {{- $steps := list (list "admin" "can-stop" (printf "--without=%s" (join "," $leaving)) "--wait" "--timeout=86400") }}
+  {{- $steps := list (list "admin" "can-stop" (printf "--without=%s" (join "," $leaving)) "--allow-unknown" "--wait" "--timeout=86400") }}
   template: {{- include "braid.errand" (dict "root" . "component" "can-stop" "claim" "" "steps" $steps) | nindent 4 }}
 {{- end }}

@@ -1,15 +1,16 @@
-//! Stores that placement reaches but other stores do not: a wrong address, a firewall, a cable.
+//! Stores and members that placement reaches but others do not: a wrong address, a firewall, a cable.
 //!
 //! 1. Each store reports which stores it wants to reach but does not, and from which ones it wants to hear but does not. The link from one
 //!    store to another counts as broken only if both ends report it: after a restart, one of them may still report a problem that is over.
 //! 2. The store that most of the broken links have in common is reported, not those at their other ends. A single broken link between two
 //!    stores that others reach is reported as such.
 //! 3. A store that gets too little CPU answers late, too. If one is involved, that is named before the network.
+//! 4. A store whose open connections work, but whose new ones fail, reports that itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::StoreId;
-use braid_proto::pb::StoreLink;
+use braid_proto::pb::{MemberState, StoreLink};
 use braid_proto::slow_thresholds::LATE_WORKERS_MS;
 
 use super::{ClusterView, HealthFindings, Kind};
@@ -32,7 +33,22 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let up = cluster_view.map().stores().filter(|store| store.is_up()).map(|store| store.id);
     let links: BTreeMap<StoreId, &[StoreLink]> =
         up.map(|id| (id, cluster_view.leader_cache.liveness.links(id))).collect();
-    for cut in find_partitions(broken_links(&links)) {
+    let broken = broken_links(&links);
+    for (one, other) in partitioned_members(cluster_view.members) {
+        // The finding about the stores in the same processes says it.
+        let is_between = |(from, to): &DirectedLink| {
+            let has = |member| [from, to].into_iter().any(|store| cluster_view.is_colocated(*store, member));
+            has(one) && has(other)
+        };
+        if !broken.iter().any(is_between) {
+            found.warning(Kind::LinkBroken, format!(
+                "placement members {} and {} are partitioned in at least one direction, so they cannot elect a leader together: check \
+                 the network and firewalls between {} and {}",
+                one.name, other.name, one.peer_addr, other.peer_addr
+            ));
+        }
+    }
+    for cut in find_partitions(broken) {
         let (StorePartition::Inbound(store, others)
         | StorePartition::Outbound(store, others)
         | StorePartition::Both(store, others)) = &cut;
@@ -60,6 +76,23 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             _ => found.error(Kind::LinkBroken, text),
         }
     }
+    for store in cluster_view.map().stores().filter(|store| store.is_up() && store.new_connections_fail) {
+        let text = format!(
+            "{} cannot make or accept new connections to other stores, so it transfers its leaders where possible: {}check its \
+             peer certificate, its CA file, its address and its firewall; its log has the error",
+            cluster_view.name(store.id),
+            cpu_first(cluster_view, [store.id]),
+        );
+        found.warning(Kind::LinkBroken, text);
+    }
+}
+
+/// The pairs of members that both report a broken link between them.
+fn partitioned_members(members: &[MemberState]) -> impl Iterator<Item = (&MemberState, &MemberState)> {
+    let misses = |one: &MemberState, other: &MemberState| one.unreachable_members.contains(&other.member_id);
+    let pairs =
+        members.iter().enumerate().flat_map(|(at, one)| members[at + 1..].iter().map(move |other| (one, other)));
+    pairs.filter(move |(one, other)| misses(one, other) && misses(other, one))
 }
 
 /// The words to put before "check the network", if one of `stores` is short of CPU; otherwise none.
@@ -139,6 +172,15 @@ mod tests {
             StorePartition::Inbound(StoreId(1), ids(&[2, 3, 4])),
         ];
         assert_eq!(judged(&two_of_five), expect);
+    }
+
+    #[test]
+    fn members_are_partitioned_if_both_say_so() {
+        let members = [(1, vec![2, 3]), (2, vec![1]), (3, vec![])].map(|(member_id, unreachable_members)| {
+            MemberState { member_id, unreachable_members, ..MemberState::default() }
+        });
+        let pairs = partitioned_members(&members).map(|(one, other)| (one.member_id, other.member_id));
+        assert_eq!(pairs.collect::<Vec<_>>(), [(1, 2)]);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //!
 //! A proxy that was killed may have been replaced. So it is reported only for a while after its event, which outlives placement's leader.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use braid_common::peer_credential::ADVICE;
@@ -11,11 +12,14 @@ use braid_proto::pb::cluster_event::Kind as Event;
 use braid_world::world;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
+use crate::liveness::LastProxyHeartbeat;
 use crate::peer_credential::unconfigured_proxies;
 use crate::service::admin::texts::listed;
 
 /// How long a proxy that has become unresponsive is a warning.
 const SILENT_SHOWN: Duration = Duration::from_secs(300);
+/// A proxy that lacks users and roles for this long is reported. A start or an election takes less.
+const USERS_LOAD_MAX: Duration = Duration::from_secs(10);
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let proxies: Vec<ProxyMember> = cluster_view.context.replica.read(|state| state.proxies().cloned().collect());
@@ -55,6 +59,42 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     }
 }
 
+pub fn check_users(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    for proxy in cluster_view.leader_cache.liveness.proxies(cluster_view.now) {
+        if let Some(lacks_for) = proxy.lacks_users_for.filter(|lacks_for| *lacks_for >= USERS_LOAD_MAX) {
+            found.error(Kind::UsersNotLoaded, format!(
+                "{} serves no clients, because it has not loaded users and roles for {} s: its log has the reason; do not restart other \
+                 servers or proxies meanwhile",
+                proxy.member.name,
+                lacks_for.as_secs()
+            ));
+        }
+    }
+}
+
+/// A notice, because the limits differ during a rolling restart that changes them.
+pub fn check_limits(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
+    let proxies = cluster_view.leader_cache.liveness.proxies(cluster_view.now);
+    let mut check = |flag: &str, limit: fn(&LastProxyHeartbeat) -> u64| {
+        if let Some(values) = differing(proxies.iter().map(|proxy| (limit(proxy), proxy.member.name.as_str()))) {
+            let text =
+                format!("{flag} is {values}, so a request may pass at one endpoint and fail at another: set one value");
+            found.add(Kind::ProxyLimitsDiffer, FindingSeverity::Notice, text);
+        }
+    };
+    check("--max-txn-ops", |proxy| proxy.txn_ops_max);
+    check("--max-request-bytes", |proxy| proxy.request_bytes_max);
+}
+
+/// `128 at a, b and 5000 at c`, if the known `limits` differ.
+fn differing<'a>(limits: impl Iterator<Item = (u64, &'a str)>) -> Option<String> {
+    let mut names: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
+    limits.filter(|(limit, _)| *limit > 0).for_each(|(limit, name)| names.entry(limit).or_default().push(name));
+    let values: Vec<String> =
+        names.iter().map(|(limit, names)| format!("{limit} at {}", listed(names.iter()))).collect();
+    (values.len() > 1).then(|| values.join(" and "))
+}
+
 /// Before the cluster version has risen, the pending upgrade names these proxies instead.
 pub fn check_credential(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let lacking = cluster_view.context.replica.read(|state| match state.peer_access().is_required {
@@ -87,5 +127,17 @@ fn named(names: &[&str]) -> String {
     match names {
         [name] => format!("proxy {name} has"),
         _ => format!("proxies {} have", listed(names.iter())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_limits_are_compared() {
+        assert_eq!(differing([(128, "a"), (0, "b"), (128, "c")].into_iter()), None);
+        let text = differing([(128, "a"), (5_000, "b"), (128, "c")].into_iter());
+        assert_eq!(text.as_deref(), Some("128 at a, c and 5000 at b"));
     }
 }

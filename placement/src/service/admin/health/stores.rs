@@ -1,13 +1,11 @@
 //! Unresponsive, removed, slow and lagging stores, and too few stores.
 
 use braid_planner::{StoreAvailability, StoreView};
+use braid_proto::slow_thresholds::LAGGING_APPLY_MS;
 use braid_proto::text::counted;
 
 use super::impact::OutageImpact;
 use super::{ClusterView, HealthFindings, Kind, replaced_stores};
-
-/// A store that needs this long to apply an entry is reported. A burst of writes takes less.
-const APPLY_LAG_SECONDS: u32 = 5;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let (config, map) = (&cluster_view.settings().config, cluster_view.map());
@@ -37,7 +35,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     }
     for store in map.stores().filter(|store| store.is_up()) {
         let seconds = cluster_view.leader_cache.liveness.pace(store.id).apply_lag_ms / 1_000;
-        if seconds >= APPLY_LAG_SECONDS {
+        if seconds >= LAGGING_APPLY_MS / 1_000 {
             found.warning(Kind::StoreLags, format!(
                 "{} lags {seconds} s in applying writes, and a failover to it would take as long: check its disk and CPU, or add memory",
                 cluster_view.name(store.id)

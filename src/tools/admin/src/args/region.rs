@@ -83,6 +83,8 @@ pub enum RegionCommand {
         to: StoreSelector,
         #[command(flatten)]
         wait: WaitArgs,
+        #[command(flatten)]
+        yes: ConfirmArgs,
     },
     /// Redistributes regions over the stores
     Scatter(ScatterArgs),

@@ -88,7 +88,7 @@ pub enum StoreCommand {
 /// of stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreSelector {
-    /// `s3`, `3` or a name.
+    /// `s3`, `3`, a name, or a peer URL.
     Either(String),
     /// `id=3` or `id=s3`.
     Id(u64),
@@ -110,12 +110,18 @@ impl StoreSelector {
     pub fn id_of(text: &str) -> Option<u64> {
         text.strip_prefix('s').unwrap_or(text).parse().ok().filter(|id| *id > 0)
     }
+
+    /// The `host:port` in `text`, if that is a URL; otherwise `text`.
+    pub fn address_of(text: &str) -> &str {
+        text.split_once("://").map_or(text, |(_, address)| address.trim_end_matches('/'))
+    }
 }
 
 impl FromStr for StoreSelector {
     type Err = StoreSelectorError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = text.trim();
         match text.split_once('=') {
             _ if text.is_empty() => Err(StoreSelectorError::Empty),
             Some(("id", id)) => Self::id_of(id).map(Self::Id).ok_or_else(|| StoreSelectorError::NoId(id.to_owned())),

@@ -1,43 +1,21 @@
-//! `braid admin can-stop`: whether placement and every region keep their quorum without some processes.
-//!
-//! 1. The command first waits for [`REPORT_AGE`], and then relies only on stores that have reported since. So a process that was stopped
-//!    just before is not counted on.
-//! 2. A voter counts if it responds and has caught up, unless its store is removed or shutting down: that may be switched off at any time.
-//! 3. A region that accepts puts must also keep a quorum with space.
-//! 4. While some keys have no known leader, the answer is no (rule K2).
-//!
-//! It reserves nothing.
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+//! `braid admin can-stop`: selects processes, and prints placement's verdict on stopping them.
 
 use anyhow::{Result, bail, ensure};
-use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::store_stats::Full;
-use braid_proto::pb::{
-    HealthRequest, MemberState, Peer, RegionListRequest, RegionState, SchedulerListRequest, StoreListRequest,
-    StoreState,
-};
+use braid_proto::pb::dry_run_request::Order;
+use braid_proto::pb::{HealthRequest, MemberState, Processes, StopProcesses};
 use serde::Serialize;
 
 use crate::args::CanStopArgs;
 use crate::args::store::StoreSelector;
 use crate::args::types::OutputFormat;
-use crate::connection::AdminSession;
+use crate::connection::{AdminSession, CHANGE_TIMEOUT};
+use crate::dry_run;
 use crate::follow::{TaskState, follow};
 use crate::output::{CommandOutput, print};
-use crate::scheduler::settings::value_of;
-use crate::table::count;
+use crate::stderr::print_stderr;
+use crate::store::list::{self, StoreList};
 
-/// Two heartbeats of a store. By then, leaders also know what a restarted store lacks.
-const REPORT_AGE: Duration = Duration::from_secs(2);
-/// The fewest voters of which one can be spared.
-const VOTERS_MIN: usize = 3;
-/// How many stores an answer names.
-const NAMED_MAX: usize = 5;
-
-/// The answer.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Serialize)]
 struct StopVerdict {
     can_stop: bool,
     /// Why not.
@@ -47,17 +25,23 @@ struct StopVerdict {
     subject: String,
     /// How many regions would lose their quorum.
     #[serde(skip)]
-    regions: usize,
+    regions: u32,
     /// The cluster is configured without the redundancy, so waiting does not help.
     #[serde(skip)]
     is_final: bool,
+    /// The entries of `--without` that `--allow-unknown` has left out.
+    #[serde(skip)]
+    unknown: Vec<String>,
 }
 
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, args: &CanStopArgs) -> Result<()> {
     let verdict = match args.wait {
         true => wait(connection, output, args).await?,
-        false => ClusterLists::fetch(connection, &args.without).await?.evaluate(&args.names)?,
+        false => ask(connection, args).await??,
     };
+    for name in &verdict.unknown {
+        print_stderr(format_args!("note: --without {name} has no effect, because the cluster has no such process\n"));
+    }
     print(output, &verdict)?;
     ensure!(verdict.can_stop, "cannot stop {} now", verdict.subject);
     Ok(())
@@ -67,10 +51,10 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, args: &Can
 async fn wait(connection: &mut AdminSession, output: OutputFormat, args: &CanStopArgs) -> Result<StopVerdict> {
     let (mut regions_max, what) = (0, format!("the wait to stop {}", subject(&args.names)));
     let ended = follow(connection, output, args.timeout, &what, async |connection: &mut AdminSession| {
-        Ok(match ClusterLists::fetch(connection, &args.without).await?.evaluate(&args.names) {
+        Ok(match ask(connection, args).await? {
             Ok(verdict) if !verdict.can_stop && !verdict.is_final => {
                 regions_max = verdict.regions.max(regions_max);
-                let share = (regions_max - verdict.regions) as f64 / regions_max.max(1) as f64;
+                let share = f64::from(regions_max - verdict.regions) / f64::from(regions_max.max(1));
                 TaskState::Running { share, said: verdict.waits_for.join("; "), has_estimate: false }
             }
             ended => TaskState::Ended(ended),
@@ -79,8 +63,33 @@ async fn wait(connection: &mut AdminSession, output: OutputFormat, args: &CanSto
     ended.await?
 }
 
-fn subject(names: &[String]) -> String {
-    if names.is_empty() { "any one process".to_owned() } else { names.join(" and ") }
+/// The outer error may pass. The inner one is a mistake in `args`.
+async fn ask(connection: &mut AdminSession, args: &CanStopArgs) -> Result<Result<StopVerdict>> {
+    let (stores, members) = (list::run(connection).await?, connection.query(HealthRequest {}).await?.members);
+    let (order, unknown) = match (ProcessNames { stores, members }).order(args) {
+        Ok(selected) => selected,
+        Err(mistake) => return Ok(Err(mistake)),
+    };
+    // Placement waits for fresh reports, which a short --command-timeout would not allow.
+    connection.extend_timeout(CHANGE_TIMEOUT).await?;
+    let verdict = dry_run::ask(connection, Order::Stop(order)).await?;
+    ensure!(verdict.failed.is_empty(), "{}", verdict.failed);
+    Ok(Ok(StopVerdict {
+        can_stop: verdict.risks.is_empty(),
+        subject: subject(&args.names),
+        regions: verdict.risks.iter().map(|risk| risk.regions).sum(),
+        is_final: verdict.risks.iter().any(|risk| risk.is_permanent),
+        waits_for: verdict.risks.into_iter().map(|risk| risk.text).collect(),
+        unknown,
+    }))
+}
+
+fn subject(names: &[StoreSelector]) -> String {
+    let name = |which: &StoreSelector| match which {
+        StoreSelector::Name(name) => name.clone(),
+        other => other.to_string(),
+    };
+    if names.is_empty() { "any one process".to_owned() } else { Vec::from_iter(names.iter().map(name)).join(" and ") }
 }
 
 impl CommandOutput for StopVerdict {
@@ -92,210 +101,141 @@ impl CommandOutput for StopVerdict {
     }
 }
 
-/// What the answer rests on.
-struct ClusterLists {
+/// The stores and members that an administrator can name.
+struct ProcessNames {
+    stores: StoreList,
     members: Vec<MemberState>,
-    stores: BTreeMap<StoreId, StoreState>,
-    regions: Vec<RegionState>,
-    /// The replication factor.
-    replicas: usize,
-    /// The names of processes that will be down.
-    without: Vec<String>,
 }
 
-/// The stores, or the members, that are stopped.
-enum Stopped {
-    AnyOne,
-    These(BTreeSet<u64>),
-}
-
-/// A voter of a region or of placement.
-struct Voter {
-    /// The id of its store or member.
-    id: u64,
-    /// Why it does not count towards a quorum.
-    flaw: Option<&'static str>,
-}
-
-impl Stopped {
-    /// Whether a group with these voters would lack a quorum, and has one of the stopped ones.
-    fn costs_quorum(&self, voters: &[Voter]) -> bool {
-        let healthy = || voters.iter().filter(|voter| voter.flaw.is_none());
-        let left = match self {
-            Self::AnyOne => healthy().count().saturating_sub(1),
-            Self::These(ids) if voters.iter().all(|voter| !ids.contains(&voter.id)) => return false,
-            Self::These(ids) => healthy().filter(|voter| !ids.contains(&voter.id)).count(),
-        };
-        left <= voters.len() / 2
-    }
-}
-
-impl ClusterLists {
-    async fn fetch(connection: &mut AdminSession, without: &[String]) -> Result<Self> {
-        tokio::time::sleep(REPORT_AGE).await;
-        let replicas = value_of(&connection.query(SchedulerListRequest {}).await?.settings, "replicas")?.parse()?;
-        let members = connection.query(HealthRequest {}).await?.members;
-        let regions = connection.query(RegionListRequest::default()).await?.regions;
-        let stores = connection.query(StoreListRequest {}).await?.stores;
-        let by_id = |state: StoreState| Some((StoreId(state.store.as_ref()?.id), state));
-        Ok(Self {
-            members,
-            regions,
-            replicas,
-            without: without.to_vec(),
-            stores: stores.into_iter().filter_map(by_id).collect(),
-        })
-    }
-
-    /// Fails if one of `names` is unknown.
-    fn evaluate(&self, names: &[String]) -> Result<StopVerdict> {
-        let (stores, members) = self.select(names)?;
-        let mut verdict = StopVerdict { subject: subject(names), ..StopVerdict::default() };
-        self.check_members(&members, &mut verdict);
-        if !matches!(&stores, Stopped::These(ids) if ids.is_empty()) {
-            self.check_regions(&stores, &mut verdict);
+impl ProcessNames {
+    /// The processes in `args`, and the entries of `--without` that `--allow-unknown` leaves out.
+    fn order(&self, args: &CanStopArgs) -> Result<(StopProcesses, Vec<String>)> {
+        let (mut stopped, mut without, mut unknown) = (Processes::default(), Processes::default(), Vec::new());
+        for which in &args.names {
+            ensure!(self.select(which, &mut stopped)?, "{}", no_such_process(which));
         }
-        verdict.can_stop = verdict.waits_for.is_empty();
-        Ok(verdict)
-    }
-
-    /// The stores and the members in the named processes. A text that is one store's name and another's id means both.
-    fn select(&self, names: &[String]) -> Result<(Stopped, Stopped)> {
-        if names.is_empty() {
-            return Ok((Stopped::AnyOne, Stopped::AnyOne));
-        }
-        let (mut stores, mut members) = (BTreeSet::new(), BTreeSet::new());
-        for name in names {
-            let is_named =
-                |(id, store): &(&StoreId, &StoreState)| store.name == *name || StoreSelector::id_of(name) == Some(id.0);
-            let named: Vec<_> = self.stores.iter().filter(is_named).collect();
-            let is_meant = |member: &&MemberState| {
-                let is_beside = |state: &StoreState| {
-                    state.state != "removed"
-                        && state.store.as_ref().is_some_and(|store| store.peer_addr == member.peer_addr)
-                };
-                member.name == *name || named.iter().any(|(_, state)| is_beside(state))
-            };
-            let meant: Vec<u64> = self.members.iter().filter(is_meant).map(|member| member.member_id).collect();
-            if named.is_empty() && meant.is_empty() {
-                bail!(
-                    "there is no server, store or placement member {name}; `braid admin store list` and `member list` show them, and \
-                     no quorum depends on a proxy"
-                );
-            }
-            stores.extend(named.iter().map(|(id, _)| id.0));
-            members.extend(meant);
-        }
-        Ok((Stopped::These(stores), Stopped::These(members)))
-    }
-
-    fn check_members(&self, stopped: &Stopped, verdict: &mut StopVerdict) {
-        let flaw = |member: &MemberState| {
-            let flaws = [
-                (!member.silent.is_empty(), "is unresponsive"),
-                (!member.votes, "has no vote yet"),
-                (member.lags, "lags"),
-                (self.without.contains(&member.name), "will be down, but is still a member"),
-            ];
-            flaws.into_iter().find_map(|(applies, flaw)| applies.then_some(flaw))
-        };
-        let members = || self.members.iter().filter(|member| !member.learns);
-        let voters: Vec<Voter> = members().map(|member| Voter { id: member.member_id, flaw: flaw(member) }).collect();
-        if stopped.costs_quorum(&voters) {
-            let flaws = members().filter_map(|member| Some(format!("{} {}", member.name, flaw(member)?))).collect();
-            let has = format!("it has {}", count(voters.len() as u64, "voter"));
-            verdict.waits_for.push(format!("placement would have no quorum: {}", reasons(flaws, has)));
-            verdict.is_final |= self.members.len() < VOTERS_MIN;
-        }
-    }
-
-    fn check_regions(&self, stopped: &Stopped, verdict: &mut StopVerdict) {
-        if !self.knows_all_keys() {
-            verdict.waits_for.push("some keys have no known leader; see `braid admin health`".to_owned());
-        }
-        let (mut regions, mut flaws) = (Vec::new(), BTreeSet::new());
-        for report in self.regions.iter().filter_map(|state| state.report.as_ref()) {
-            let Some(region) = &report.region else { continue };
-            let voter = |peer: &Peer| {
-                let flaws =
-                    [(&report.down_peers, "has unresponsive replicas"), (&report.catching_up, "is catching up")];
-                let flaw = flaws.into_iter().find_map(|(peers, flaw)| peers.contains(&peer.id).then_some(flaw));
-                Voter { id: peer.store_id, flaw: self.store_flaw(StoreId(peer.store_id)).or(flaw) }
-            };
-            // While voters are being changed, the new and the old ones each need a majority.
-            let new: Vec<Voter> = region.peers.iter().filter(|peer| !peer.learner).map(voter).collect();
-            let old: Vec<Voter> = region.peers.iter().filter(|peer| peer.learner == peer.changing).map(voter).collect();
-            if let Some(voters) =
-                [new, old].into_iter().map(|voters| self.with_space(voters)).find(|voters| stopped.costs_quorum(voters))
-            {
-                regions.push((RegionId(region.id), voters.len()));
-                flaws.extend(voters.iter().filter_map(|voter| Some((StoreId(voter.id), voter.flaw?))));
+        for which in &args.without {
+            if !self.select(which, &mut without)? {
+                ensure!(args.allow_unknown, "--without: {}; --allow-unknown leaves it out", no_such_process(which));
+                unknown.push(which.to_string());
             }
         }
-        let Some((first, voters)) = regions.first() else { return };
-        let title = |id: StoreId| id.with_name(self.stores.get(&id).map_or("", |store| &store.name));
-        let flaws = flaws.into_iter().map(|(id, flaw)| format!("{} {flaw}", title(id))).collect();
-        let (all, has) =
-            (count(regions.len() as u64, "region"), format!("{first} has {}", count(*voters as u64, "voter")));
-        verdict.waits_for.push(format!("{all} would have no quorum, for example {first}: {}", reasons(flaws, has)));
-        verdict.regions = regions.len();
-        let is_emptied =
-            |id: &u64| self.stores.get(&StoreId(*id)).is_some_and(|it| it.drain.is_some() || it.state == "removed");
-        verdict.is_final |=
-            self.replicas < VOTERS_MIN && !matches!(stopped, Stopped::These(ids) if ids.iter().all(is_emptied));
+        Ok((StopProcesses { stopped: Some(stopped), without: Some(without) }, unknown))
     }
 
-    /// Discounts the voters on full stores, unless puts fail already: then a restart with a larger quota may be the remedy.
-    fn with_space(&self, mut voters: Vec<Voter>) -> Vec<Voter> {
-        let is_full = |voter: &Voter| {
-            let stats = self.stores.get(&StoreId(voter.id)).and_then(|store| store.stats.as_ref());
-            stats.is_some_and(|stats| stats.full() != Full::NotFull)
-        };
-        if voters.iter().filter(|voter| voter.flaw.is_none() && !is_full(voter)).count() > voters.len() / 2 {
-            for voter in voters.iter_mut().filter(|voter| is_full(voter)) {
-                voter.flaw = voter.flaw.or(Some("is full"));
-            }
+    /// Adds the process that `which` means to `selected`, and returns whether there is one. Fails if `which` may mean several.
+    fn select(&self, which: &StoreSelector, selected: &mut Processes) -> Result<bool> {
+        let stores = self.stores.matching(which);
+        let members: Vec<&MemberState> = self.members.iter().filter(|member| is_meant(which, member)).collect();
+        // A server that has lost its directory has two stores with its name and address, until the old one is removed.
+        let is_one_name = stores.windows(2).all(|pair| pair[0].name == pair[1].name);
+        if !is_one_name {
+            self.stores.resolve(which)?;
         }
-        voters
+        if let (Some(store), Some(member)) = (stores.iter().find(|store| !store.is_removed()), members.first())
+            && store.name != member.name
+            && store.peer_addr != member.peer_addr
+        {
+            let (title, id, name) = (store.title(), store.id, &member.name);
+            bail!("{which} may be {title} or the member {name}: select one with id={id} or name={name}");
+        }
+        selected.store_ids.extend(stores.iter().map(|store| store.id));
+        selected.member_ids.extend(members.iter().map(|member| member.member_id));
+        Ok(!stores.is_empty() || !members.is_empty())
     }
+}
 
-    /// Whether the regions cover all keys, and each has been reported by its leader.
-    fn knows_all_keys(&self) -> bool {
-        let led = self.regions.iter().filter(|state| state.leader_store != 0);
-        let ranges: BTreeMap<_, _> = led
-            .filter_map(|state| state.report.as_ref()?.region.as_ref())
-            .map(|it| (&it.start[..], &it.end[..]))
-            .collect();
-        // Each ends where the next one starts. An empty key is both the first and the last bound.
-        let next_starts = ranges.keys().cycle().skip(1);
-        ranges.keys().next().is_some_and(|start| start.is_empty())
-            && ranges.values().zip(next_starts).all(|(end, start)| end == start)
-            && self.stores.values().all(|store| store.unknown.is_empty())
-    }
-
-    /// Why no quorum can rely on a store.
-    fn store_flaw(&self, id: StoreId) -> Option<&'static str> {
-        let Some(store) = self.stores.get(&id) else { return Some("is unknown") };
-        if store.state == "removed" {
-            Some("is removed, and its replicas are not rebuilt yet")
-        } else if self.without.contains(&store.name) {
-            Some("will be down")
-        } else if store.state != "up" || store.seconds_since_heartbeat >= REPORT_AGE.as_secs() {
-            Some("is unresponsive")
-        } else {
-            store.stats.as_ref().is_some_and(|stats| stats.is_stopping).then_some("is shutting down")
+/// Whether `which` is a member's name, its peer URL, or its id as `member list` prints it.
+fn is_meant(which: &StoreSelector, member: &MemberState) -> bool {
+    match which {
+        StoreSelector::Id(_) => false,
+        StoreSelector::Name(name) => member.name == *name,
+        StoreSelector::Either(text) => {
+            member.name == *text
+                || StoreSelector::address_of(text) == member.peer_addr
+                || u64::from_str_radix(text, 16) == Ok(member.member_id)
         }
     }
 }
 
-/// The first few `flaws`, or `otherwise` if there are none.
-fn reasons(mut flaws: Vec<String>, otherwise: String) -> String {
-    if flaws.len() > NAMED_MAX {
-        flaws.truncate(NAMED_MAX);
-        flaws.push("and more".to_owned());
-    }
-    if flaws.is_empty() { otherwise } else { flaws.join("; ") }
+fn no_such_process(which: &StoreSelector) -> String {
+    format!(
+        "there is no server, store or placement member {which}; `braid admin store list` and `member list` show their names, ids and \
+         peer addresses, and no quorum depends on a proxy"
+    )
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::args::types::Url;
+    use crate::store::view::StoreStateView;
+    use crate::store::view::tests::store;
+
+    fn args(names: &[&str], without: &[&str]) -> CanStopArgs {
+        let parse = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
+        CanStopArgs { names: parse(names), without: parse(without), allow_unknown: false, wait: false, timeout: None }
+    }
+
+    /// Servers with these names. The first has the store s1, the member a1 and the address `h1:2380`.
+    fn servers(names: [&str; 3]) -> ProcessNames {
+        let numbered = || (1_u64..).zip(names).map(|(id, name)| (id, name.to_owned(), format!("h{id}:2380")));
+        let stores =
+            numbered().map(|(id, name, peer_addr)| StoreStateView { name, peer_addr, ..store(id, "up", None) });
+        let members = numbered().map(|(id, name, peer_addr)| MemberState {
+            member_id: 0xa0 + id,
+            name,
+            peer_addr,
+            ..MemberState::default()
+        });
+        ProcessNames {
+            stores: StoreList { stores: stores.collect(), ..StoreList::default() },
+            members: members.collect(),
+        }
+    }
+
+    #[test]
+    fn names_ids_and_urls_select_a_server_in_both_lists() {
+        let cluster = servers(["n1", "n2", "n3"]);
+        for text in ["n2", " n2", "name=n2", "s2", "id=2", "a2", "00000000000000a2", "h2:2380", "https://h2:2380/"] {
+            let (order, _) = cluster.order(&args(&[text], &[text])).unwrap();
+            assert_eq!(order.stopped, order.without);
+            let Processes { store_ids, member_ids } = order.stopped.unwrap();
+            let numbers: Vec<u64> = store_ids.into_iter().chain(member_ids.into_iter().map(|id| id - 0xa0)).collect();
+            assert!(!numbers.is_empty() && numbers.iter().all(|number| *number == 2), "{text}: {numbers:?}");
+        }
+    }
+
+    #[test]
+    fn a_text_that_may_mean_two_servers_is_rejected() {
+        let mut cluster = servers(["s2", "s1", "s3"]);
+        let error = cluster.order(&args(&["s1"], &[])).unwrap_err().to_string();
+        assert_eq!(error, "s1 may be s2 (s1) or s1 (s2): select one with id=1 or id=2");
+        assert!(cluster.order(&args(&["s3", "name=s1"], &["id=1"])).is_ok());
+        cluster.stores.stores.remove(1);
+        let error = cluster.order(&args(&[], &["s1"])).unwrap_err().to_string();
+        assert_eq!(error, "s1 may be s2 (s1) or the member s1: select one with id=1 or name=s1");
+    }
+
+    #[test]
+    fn an_unknown_process_is_left_out_only_on_request() {
+        let (cluster, typo) = (servers(["n1", "n2", "n3"]), args(&["n1"], &["n9", "n2"]));
+        let error = cluster.order(&typo).unwrap_err().to_string();
+        assert!(error.starts_with("--without: there is no server, store or placement member n9;"), "{error}");
+        let (order, unknown) = cluster.order(&CanStopArgs { allow_unknown: true, ..typo }).unwrap();
+        assert_eq!((order.without.unwrap().store_ids, unknown), (vec![2], vec!["n9".to_owned()]));
+        assert!(cluster.order(&CanStopArgs { allow_unknown: true, ..args(&["n9"], &[]) }).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_outlasts_a_cluster_that_does_not_respond_at_first() {
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Url::of_address(silent.local_addr().unwrap().to_string());
+        let mut connection = AdminSession::to(&[url], Duration::from_secs(10));
+        let args = CanStopArgs { wait: true, timeout: Some(30), ..args(&["n1"], &[]) };
+        let error = run(&mut connection, OutputFormat::Json, &args).await.unwrap_err().to_string();
+        assert!(error.starts_with("the wait to stop n1 has not finished after 30 s"), "{error}");
+    }
+}

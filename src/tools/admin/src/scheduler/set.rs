@@ -7,18 +7,17 @@
 use std::collections::HashMap;
 
 use anyhow::{Context as _, Result, bail};
-use braid_proto::pb::{RegionListRequest, SchedulerSetRequest};
+use braid_proto::pb::dry_run_request::Order;
+use braid_proto::pb::{SchedulerSetRequest, SetReplicas};
 use serde::Serialize;
 
 use super::settings::{SettingList, SettingView};
 use super::shown;
 use crate::args::ConfirmArgs;
 use crate::args::scheduler::SettingChange;
-use crate::confirm::{confirm, confirm_or_warn};
 use crate::connection::AdminSession;
+use crate::dry_run;
 use crate::output::CommandOutput;
-use crate::removal_risk;
-use crate::store;
 use crate::table::{TextTable, count};
 
 /// The scheduler that deletes replicas.
@@ -45,18 +44,15 @@ pub async fn run(
     let settings = changes(settings)?;
     let (schedulers, before) = shown(connection).await?;
     let replicas = new_replicas(&before, &settings);
-    if let Some(change) = replicas
-        && !yes.yes
-        && let Some(risk) = risk(connection, change).await?
-    {
-        let what = format!("keep {} of each region", count(change.to as u64, "replica"));
-        let confirmed = if change.to < change.from { confirm } else { confirm_or_warn };
-        confirmed(false, &what, &risk)?;
+    if let Some(replicas) = replicas.filter(|_| !yes.yes) {
+        let order = Order::SetReplicas(SetReplicas { replicas });
+        let verdict = dry_run::accepted(connection, order, "change the settings").await?;
+        dry_run::confirm_risks(&format!("keep {} of each region", count(replicas.into(), "replica")), &verdict)?;
     }
     let mut names: Vec<String> = settings.keys().cloned().collect();
     names.sort_unstable();
     let pause: Vec<String> = match replicas {
-        Some(ReplicaChange { to: 1, .. }) if !schedulers.is_paused(REPAIR) => vec![REPAIR.to_owned()],
+        Some(1) if !schedulers.is_paused(REPAIR) => vec![REPAIR.to_owned()],
         _ => Vec::new(),
     };
     let resume = pause.clone();
@@ -82,33 +78,11 @@ fn changes(settings: Vec<SettingChange>) -> Result<HashMap<String, String>> {
     Ok(changes)
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ReplicaChange {
-    from: usize,
-    to: usize,
-}
-
-/// The change of the number of replicas, if there is one. Placement itself rejects an even number that the cluster did not start with, and
-/// says why, so no confirmation is needed for that.
-fn new_replicas(before: &SettingList, changes: &HashMap<String, String>) -> Option<ReplicaChange> {
+/// The new replication factor, if `changes` has another one.
+fn new_replicas(before: &SettingList, changes: &HashMap<String, String>) -> Option<u32> {
     let (wanted, known) = (changes.get(REPLICAS)?, before.named(REPLICAS)?);
-    let default: usize = known.default.parse().ok()?;
-    let to = if wanted.is_empty() { default } else { wanted.parse().ok()? };
-    let from = known.value.parse().ok()?;
-    (to != from && (to % 2 == 1 || to == default)).then_some(ReplicaChange { from, to })
-}
-
-/// What `change` means for the cluster as it is now; `None` if there is nothing to confirm.
-async fn risk(connection: &mut AdminSession, change: ReplicaChange) -> Result<Option<String>> {
-    if change.to < change.from {
-        let regions = connection.query(RegionListRequest::default()).await?.regions;
-        return Ok(removal_risk::with_fewer(change.to, &regions));
-    }
-    let stores = store::list::run(connection).await?.stores;
-    let there = stores.iter().filter(|store| !store.is_removed()).count();
-    let few =
-        || format!("There are only {}: health reports a warning until more are added.", count(there as u64, "store"));
-    Ok((change.to > there).then(few))
+    let replicas = if wanted.is_empty() { &known.default } else { wanted }.parse().ok()?;
+    (known.value.parse() != Ok(replicas)).then_some(replicas)
 }
 
 impl CommandOutput for SettingChanges {
@@ -152,18 +126,12 @@ mod tests {
     }
 
     #[test]
-    fn only_numbers_of_replicas_that_placement_accepts_are_asked_for() {
-        let asked = |now, default, change: &str| {
-            let change = new_replicas(&settings(&[("replicas", now, default)]), &read(&[change]).unwrap());
-            change.map(|change| (change.from, change.to))
-        };
-        assert_eq!(asked("3", "3", "replicas=1"), Some((3, 1)));
-        assert_eq!(asked("3", "3", "replicas=5"), Some((3, 5)));
-        assert_eq!(asked("5", "3", "replicas="), Some((5, 3)));
-        assert_eq!(asked("1", "3", "replicas="), Some((1, 3)));
-        assert_eq!(asked("3", "2", "replicas=2"), Some((3, 2)), "two servers began with two");
-        for change in ["replicas=3", "replicas=4", "replicas=2", "replicas=many", "split-keys=1"] {
-            assert_eq!(asked("3", "3", change), None, "{change}");
+    fn only_a_new_replication_factor_needs_a_dry_run() {
+        let new = |now, change: &str| new_replicas(&settings(&[("replicas", now, "3")]), &read(&[change]).unwrap());
+        assert_eq!(new("3", "replicas=1"), Some(1));
+        assert_eq!(new("5", "replicas="), Some(3));
+        for change in ["replicas=3", "replicas=", "replicas=many", "split-keys=1"] {
+            assert_eq!(new("3", change), None, "{change}");
         }
     }
 

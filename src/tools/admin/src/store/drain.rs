@@ -1,36 +1,29 @@
 //! `braid admin store drain`: starts or stops draining a store, and can follow the drain.
 
 use anyhow::{Result, anyhow, bail};
-use braid_planner::failure_domains;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{RegionListRequest, SchedulerListRequest, Setting, StoreSetRequest};
+use braid_proto::pb::dry_run_request::Order;
+use braid_proto::pb::{DrainStores, StoreSetRequest};
 
-use super::list::{self, StoreList};
+use super::list;
 use super::view::{StoreShow, StoreStateView};
 use crate::args::types::OutputFormat;
 use crate::args::{ConfirmArgs, WaitArgs};
-use crate::confirm::{confirm, confirm_or_warn};
 use crate::connection::AdminSession;
+use crate::dry_run;
 use crate::follow::{TaskState, follow};
 use crate::output::print;
-use crate::scheduler::settings::value_of;
 use crate::table::count;
-
-mod space;
 
 /// The progress of one store, or the store once it is empty.
 type DrainState = TaskState<Result<StoreStateView>>;
 
-/// A store that has been unresponsive for this many seconds gets no replicas, although it still counts as up.
-const SILENT_SECONDS: u64 = 3;
-
-/// Starts draining `chosen`, which are in `stores`: all or none. Returns them as they are then, or with `wait` once all are empty.
+/// Starts draining `chosen`: all or none. Returns them as they are then, or with `wait` once all are empty.
 ///
 /// A removed store among them is emptied by repair, and is only waited for: until then, its regions cannot spare another voter.
 pub async fn begin(
     connection: &mut AdminSession,
     output: OutputFormat,
-    stores: &StoreList,
     chosen: Vec<&StoreStateView>,
     wait: WaitArgs,
     yes: ConfirmArgs,
@@ -38,7 +31,7 @@ pub async fn begin(
     let (removed, chosen): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|store| store.is_removed());
     let removed: Vec<&StoreStateView> = removed.into_iter().filter(|store| !is_rebuilt(store)).collect();
     if !chosen.is_empty() {
-        start(connection, stores, &chosen, yes).await?;
+        start(connection, &chosen, yes).await?;
     }
     if !wait.wait {
         let stores = list::run(connection).await?;
@@ -56,27 +49,12 @@ pub async fn begin(
 }
 
 /// Asks about the risks, and starts the drains.
-async fn start(
-    connection: &mut AdminSession,
-    stores: &StoreList,
-    chosen: &[&StoreStateView],
-    yes: ConfirmArgs,
-) -> Result<()> {
-    let ids: Vec<u64> = chosen.iter().map(|store| store.id).collect();
-    let titles: Vec<String> = chosen.iter().map(|store| store.title()).collect();
-    let settings = connection.query(SchedulerListRequest {}).await?.settings;
-    let (replicas, command) = (value_of(&settings, "replicas")?.parse()?, format!("drain {}", titles.join(" and ")));
-    if let Some(risk) = risk(stores, &ids, replicas) {
-        confirm(yes.yes, &command, &risk)?;
-    }
-    // A command may repeat a drain, only to follow it.
-    if chosen.iter().any(|store| store.drain.is_none())
-        && let Some(risk) = risk_to_space(connection, stores, &ids, replicas, &settings).await?
-    {
-        confirm(yes.yes, &command, &risk)?;
-    }
-    if let Some(risk) = risk_to_failure_domains(stores, &ids, replicas, value_of(&settings, "location-labels")?) {
-        confirm_or_warn(yes.yes, &command, &risk)?;
+async fn start(connection: &mut AdminSession, chosen: &[&StoreStateView], yes: ConfirmArgs) -> Result<()> {
+    if !yes.yes {
+        let titles: Vec<String> = chosen.iter().map(|store| store.title()).collect();
+        let what = format!("drain {}", titles.join(" and "));
+        let order = Order::Drain(DrainStores { store_ids: chosen.iter().map(|store| store.id).collect() });
+        dry_run::confirm_risks(&what, &dry_run::accepted(connection, order, &what).await?)?;
     }
     // None of them may receive what another one gives away, so all begin before the first one is followed.
     let mut begun = Vec::new();
@@ -101,66 +79,6 @@ async fn set(connection: &mut AdminSession, id: u64, drain: bool) -> Result<()> 
     let what = format!("{} {}", if drain { "drain" } else { "stop the drain of" }, StoreId(id));
     connection.execute(StoreSetRequest { store_id: id, drain: Some(drain), ..Default::default() }, what).await?;
     Ok(())
-}
-
-/// A warning if the other stores lack the space for the replicas on the stores `ids`.
-async fn risk_to_space(
-    connection: &mut AdminSession,
-    stores: &StoreList,
-    ids: &[u64],
-    replicas: usize,
-    settings: &[Setting],
-) -> Result<Option<String>> {
-    let mut regions = Vec::new();
-    let is_emptied = |store: &&StoreStateView| ids.contains(&store.id) || store.drain.is_some() || store.is_removed();
-    for store_id in stores.stores.iter().filter(is_emptied).filter(|store| store.replicas > 0).map(|store| store.id) {
-        regions.extend(connection.query(RegionListRequest { store_id, ..Default::default() }).await?.regions);
-    }
-    let map = stores.topology(value_of(settings, "location-labels")?);
-    let reserve = value_of(settings, "space-reserve")?.parse()?;
-    Ok(space::DrainEstimate { stores, map: &map, drained: ids, replicas, reserve }.risk(&regions))
-}
-
-/// A warning if regions can survive the loss of a zone with the stores `ids`, but not without them, or only with stores that take no
-/// replicas now.
-fn risk_to_failure_domains(stores: &StoreList, ids: &[u64], replicas: usize, location_labels: &str) -> Option<String> {
-    let serving = || stores.stores.iter().filter(|store| !store.is_removed() && store.drain.is_none());
-    let location_labels: Vec<String> = location_labels.split(',').map(str::to_owned).collect();
-    let label =
-        failure_domains::widest(&location_labels, &serving().map(StoreStateView::location).collect::<Vec<_>>())?;
-    let is_worse_among = |counts: &dyn Fn(&StoreStateView) -> bool| {
-        let (drained, others): (Vec<_>, Vec<_>) = serving().partition(|store| ids.contains(&store.id));
-        let after: Vec<_> = others.into_iter().filter(|store| counts(store)).map(StoreStateView::location).collect();
-        let before: Vec<_> = drained.into_iter().map(StoreStateView::location).chain(after.iter().copied()).collect();
-        let can_spread = |stores| failure_domains::can_spread(label, stores, replicas);
-        after.len() >= replicas && can_spread(&before) && !can_spread(&after)
-    };
-    let outcome =
-        format!("will have a majority of its replicas in one {label}, and become unavailable if that is lost.");
-    if is_worse_among(&|_| true) {
-        return Some(format!("Every region {outcome}"));
-    }
-    let takes =
-        |store: &StoreStateView| store.is_up() && store.seconds_since_heartbeat < SILENT_SECONDS && !store.is_full;
-    let absent = serving().filter(|store| !ids.contains(&store.id) && !takes(store));
-    let absent = absent.map(StoreStateView::title).collect::<Vec<_>>().join(", ");
-    is_worse_among(&takes).then(|| {
-        format!("The drain waits while {absent} is unresponsive or full. After its permanent removal, every region {outcome}")
-    })
-}
-
-/// A warning if too few of the remaining stores respond. If there are too few remaining stores at all, placement rejects the drain.
-fn risk(stores: &StoreList, ids: &[u64], replicas: usize) -> Option<String> {
-    let stays = |store: &&StoreStateView| !ids.contains(&store.id) && store.drain.is_none();
-    let with = |states: &'static [&'static str]| {
-        stores.stores.iter().filter(stays).filter(move |store| states.contains(&store.state.as_str())).count()
-    };
-    let (up, silent) = (with(&["up"]), with(&["disconnected"]));
-    (up < replicas && up + silent >= replicas).then(|| {
-        format!(
-            "Only {up} other stores respond, and each region has {replicas} replicas: the drain cannot finish until another store is up."
-        )
-    })
 }
 
 /// The progress of several drains. They have ended once all stores are empty at the same time: a drain that is over can still be stopped,
@@ -271,48 +189,5 @@ mod tests {
         assert!(matches!(all(drain(0), drain(0)), TaskState::Ended(Ok(stores)) if stores.len() == 2));
         let TaskState::Ended(Err(error)) = all(None, drain(2)) else { panic!("the first one is in use again") };
         assert_eq!(error.to_string(), "the drain of store-5 (s5) was stopped in the meantime");
-    }
-
-    #[test]
-    fn the_last_store_of_a_third_zone_is_worth_a_question() {
-        let asks = |zones: &str| {
-            let in_zone = |(id, zone): (u64, char)| StoreStateView {
-                labels: [("zone".to_owned(), zone.to_string())].into(),
-                ..store(id, "up", None)
-            };
-            let stores = (1..).zip(zones.chars()).map(in_zone).collect();
-            risk_to_failure_domains(&StoreList { stores, ..StoreList::default() }, &[1], 3, "zone,rack").is_some()
-        };
-        assert!(asks("caab"));
-        assert_eq!(["aabc", "abcd", "aabb", "aaaa", "abc"].map(asks), [false; 5]);
-    }
-
-    #[test]
-    fn a_drain_that_has_to_wait_for_its_zone_is_worth_a_question() {
-        let asks = |drained, change: fn(&mut StoreStateView)| {
-            let in_zone = |(id, zone): (u64, char)| StoreStateView {
-                labels: [("zone".to_owned(), zone.to_string())].into(),
-                ..store(id, "up", None)
-            };
-            let mut stores: Vec<StoreStateView> = (1..).zip("aaabcc".chars()).map(in_zone).collect();
-            change(&mut stores[5]);
-            risk_to_failure_domains(&StoreList { stores, ..StoreList::default() }, &[drained], 3, "zone")
-        };
-        assert_eq!(asks(5, |_| {}), None);
-        let silent = asks(5, |store| store.seconds_since_heartbeat = 3).unwrap();
-        assert!(silent.starts_with("The drain waits while store-6 (s6) is unresponsive or full."), "{silent}");
-        assert!(asks(5, |store| store.is_full = true).is_some());
-        assert_eq!(asks(1, |store| store.is_full = true), None, "zone a has other stores");
-    }
-
-    #[test]
-    fn too_few_that_answer_is_worth_a_question() {
-        let cluster = |states: &[&str]| {
-            let stores = states.iter().enumerate().map(|(at, state)| store(at as u64 + 1, state, None)).collect();
-            risk(&StoreList { stores, ..StoreList::default() }, &[1], 3)
-        };
-        assert_eq!(cluster(&["up", "up", "up", "up"]), None);
-        assert_eq!(cluster(&["up", "up", "up"]), None, "placement refuses that");
-        assert!(cluster(&["up", "up", "up", "disconnected"]).unwrap().starts_with("Only 2 other stores respond"));
     }
 }

@@ -24,24 +24,22 @@ pub struct StoreList {
     pub all: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tolerance: Option<ToleranceView>,
+    /// On which stores leaders are gathered, and why.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub gathering: String,
 }
 
 pub async fn run(connection: &mut AdminSession) -> Result<StoreList> {
     let answer = connection.query(StoreListRequest {}).await?;
     let mut stores: Vec<StoreStateView> = answer.stores.into_iter().map(StoreStateView::from).collect();
     stores.sort_by_key(|store| store.id);
-    Ok(StoreList { stores, all: false, tolerance: answer.tolerance.map(Into::into) })
+    Ok(StoreList { stores, all: false, tolerance: answer.tolerance.map(Into::into), gathering: answer.gathering })
 }
 
 impl StoreList {
     pub fn by_id(&self, id: u64) -> Result<&StoreStateView> {
         let found = self.stores.iter().find(|store| store.id == id);
         found.with_context(|| unknown(&StoreId(id).to_string()))
-    }
-
-    /// Placement's state of a store; empty if placement does not know the store.
-    pub fn state_of(&self, id: StoreId) -> &str {
-        self.by_id(id.0).map_or("", |store| &store.state)
     }
 
     /// `name (s3)`.
@@ -55,25 +53,31 @@ impl StoreList {
     /// # Errors
     /// No store matches, or several do.
     pub fn resolve(&self, which: &StoreSelector) -> Result<&StoreStateView> {
+        only(which, &self.matching(which))
+    }
+
+    /// All stores that `which` may mean.
+    pub fn matching(&self, which: &StoreSelector) -> Vec<&StoreStateView> {
         self.select(which, |name| self.by_name(name))
     }
 
-    /// The same for a lost store. Its replacement has the same name, so a name means the store that is not up, if there is one.
+    /// Like [`Self::resolve`], for a lost store. Its replacement has the same name, so a name means the store that is not up, if there is one.
     pub fn resolve_lost(&self, which: &StoreSelector) -> Result<&StoreStateView> {
-        self.select(which, |name| {
+        let found = self.select(which, |name| {
             let (up, lost): (Vec<&StoreStateView>, Vec<_>) =
                 self.by_name(name).into_iter().partition(|store| store.state == "up");
             if lost.is_empty() { up } else { lost }
-        })
+        });
+        only(which, &found)
     }
 
     fn select<'a>(
         &'a self,
         which: &StoreSelector,
         called: impl Fn(&str) -> Vec<&'a StoreStateView>,
-    ) -> Result<&'a StoreStateView> {
+    ) -> Vec<&'a StoreStateView> {
         let with_id = |id: u64| self.stores.iter().filter(move |store| store.id == id);
-        let found: Vec<&StoreStateView> = match which {
+        match which {
             StoreSelector::Id(id) => with_id(*id).collect(),
             StoreSelector::Name(name) => called(name),
             StoreSelector::Either(text) => {
@@ -83,15 +87,6 @@ impl StoreList {
                     |store: &&StoreStateView| by_id.is_empty() || !store.is_removed() && by_id[0].id != store.id;
                 let by_name: Vec<&StoreStateView> = called(text).into_iter().filter(is_meant).collect();
                 [by_id, by_name].concat()
-            }
-        };
-        match &found[..] {
-            [store] => Ok(store),
-            [] => bail!(unknown(&which.to_string())),
-            several => {
-                let titles: Vec<String> = several.iter().map(|store| store.title()).collect();
-                let ids: Vec<String> = several.iter().map(|store| format!("id={}", store.id)).collect();
-                bail!("{which} may be {}: select one with {}", titles.join(" or "), ids.join(" or "))
             }
         }
     }
@@ -127,11 +122,25 @@ impl StoreList {
         map
     }
 
-    /// The stores with this name. A removed store matches only if it is the last with the name and no other store has taken it.
+    /// The stores with this name or peer URL. A removed store matches only if it is the last one, and no other store has taken its place.
     fn by_name(&self, name: &str) -> Vec<&StoreStateView> {
+        let is_meant =
+            |store: &&StoreStateView| store.name == name || store.peer_addr == StoreSelector::address_of(name);
         let (gone, there): (Vec<&StoreStateView>, Vec<_>) =
-            self.stores.iter().filter(|store| store.name == name).partition(|store| store.is_removed());
+            self.stores.iter().filter(is_meant).partition(|store| store.is_removed());
         if there.is_empty() { gone.last().copied().into_iter().collect() } else { there }
+    }
+}
+
+fn only<'a>(which: &StoreSelector, found: &[&'a StoreStateView]) -> Result<&'a StoreStateView> {
+    match found {
+        [store] => Ok(store),
+        [] => bail!(unknown(&which.to_string())),
+        several => {
+            let titles: Vec<String> = several.iter().map(|store| store.title()).collect();
+            let ids: Vec<String> = several.iter().map(|store| format!("id={}", store.id)).collect();
+            bail!("{which} may be {}: select one with {}", titles.join(" or "), ids.join(" or "))
+        }
     }
 }
 
@@ -146,9 +155,10 @@ impl CommandOutput for StoreList {
         let mut table = StoreStateView::table();
         there.iter().for_each(|store| store.row(&mut table));
         let tolerance = self.tolerance.as_ref().map(ToleranceView::line).unwrap_or_default();
+        let gathering = if self.gathering.is_empty() { String::new() } else { format!("{}\n", self.gathering) };
         match gone.len() as u64 {
-            0 => format!("{table}{tolerance}"),
-            gone => format!("{table}({}: --all shows them)\n{tolerance}", count(gone, "removed store")),
+            0 => format!("{table}{gathering}{tolerance}"),
+            gone => format!("{table}({}: --all shows them)\n{gathering}{tolerance}", count(gone, "removed store")),
         }
     }
 }
@@ -178,6 +188,8 @@ mod tests {
         list.stores.push(store(4, "removed", None));
         assert_eq!(list.text(), format!("{shown}(1 removed store: --all shows them)\n"));
         assert_eq!(serde_json::to_value(&list).unwrap()["stores"].as_array().unwrap().len(), 2, "programs see all");
+        list.gathering = "leaders are gathered on store-3 (s3)".to_owned();
+        assert!(list.text().ends_with("shows them)\nleaders are gathered on store-3 (s3)\n"), "{}", list.text());
         list.all = true;
         assert!(list.text().contains("store-4"), "{}", list.text());
     }

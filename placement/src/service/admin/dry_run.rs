@@ -1,0 +1,37 @@
+//! Dry runs of orders. An order first passes the same checks as when it is carried out, and [`braid_planner::risks`] then judges it.
+
+use braid_planner::risks::ClusterLists;
+use braid_planner::risks::stop::REPORT_AGE;
+use braid_proto::id::{StoreId, Term};
+use braid_proto::pb::dry_run_request::Order;
+use braid_proto::pb::{DryRunRequest, DryRunResponse, RegionListRequest};
+
+use super::{AdminFailure, members, regions, schedulers, stores};
+use crate::context::PlacementContext;
+
+pub async fn run(
+    context: &PlacementContext,
+    term: Term,
+    request: DryRunRequest,
+) -> Result<DryRunResponse, AdminFailure> {
+    let order = request.order.ok_or("the request specifies no order that this version knows")?;
+    let (mut member_states, mut wanted) = (Vec::new(), RegionListRequest::default());
+    context.resync(term);
+    match &order {
+        Order::Stop(_) => (member_states, ()) = tokio::join!(members::list(context), tokio::time::sleep(REPORT_AGE)),
+        Order::Drain(drain) => {
+            stores::check_drains(context, term, &Vec::from_iter(drain.store_ids.iter().copied().map(StoreId)))?;
+        }
+        Order::StoreRemove(remove) => {
+            stores::check_removal(context, term, StoreId(remove.store_id), remove.force)?;
+            wanted.store_id = remove.store_id;
+        }
+        Order::RegionPlan(plan) => wanted.region_id = regions::check_plan(context, term, *plan).await?.0,
+        Order::SetReplicas(set) => schedulers::check_replication_factor(context, term, set.replicas)?,
+    }
+    if !context.leads(term) {
+        return Err("the placement leader has changed; try again".to_owned());
+    }
+    let (stores, regions) = (stores::list(context, term), regions::list(context, term, &wanted));
+    Ok(ClusterLists::new(member_states, stores, regions, &schedulers::settings(context, term))?.judge(&order))
+}
