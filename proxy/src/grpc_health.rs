@@ -10,6 +10,7 @@ use braid_proto::election_timing::plus_round_trips;
 use braid_store_client::deadline::Timeouts;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
@@ -22,7 +23,11 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between two checks for a `Watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-pub struct HealthService(pub Arc<ProxyContext>);
+pub struct HealthService {
+    pub context: Arc<ProxyContext>,
+    /// Ends the watches, so that their clients choose another endpoint, and do not delay a shutdown.
+    pub stopped: watch::Receiver<bool>,
+}
 
 /// Only the whole server, whose service name is empty, has a status.
 async fn status_of(context: &ProxyContext, service: &str) -> ServingStatus {
@@ -44,14 +49,14 @@ impl Health for HealthService {
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
-        match status_of(&self.0, &request.into_inner().service).await {
+        match status_of(&self.context, &request.into_inner().service).await {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
             status => Ok(Response::new(HealthCheckResponse { status: status.into() })),
         }
     }
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let state = (Arc::clone(&self.0), request.into_inner().service, None);
+        let state = (Arc::clone(&self.context), request.into_inner().service, None);
         let changes = stream::unfold(state, |(context, service, sent)| async move {
             loop {
                 let status = Box::pin(status_of(&context, &service)).await;
@@ -62,6 +67,8 @@ impl Health for HealthService {
                 tokio::time::sleep(WATCH_INTERVAL).await;
             }
         });
-        Ok(Response::new(changes.boxed()))
+        let mut stopped = self.stopped.clone();
+        let stop = async move { _ = stopped.wait_for(|stopped| *stopped).await };
+        Ok(Response::new(changes.take_until(stop).boxed()))
     }
 }

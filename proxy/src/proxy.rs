@@ -229,8 +229,8 @@ fn client_service(
     stopped: watch::Receiver<bool>,
 ) -> ClientService {
     let kv = Arc::new(KvService::new(Arc::clone(context)));
-    let lease = LeaseServer::new(LeaseService::new(Arc::clone(context), stopped)).accept_compressed(GZIP);
-    ClientService::new(kv, lease, other_services(context, placement, watch, recipes), Arc::clone(context))
+    let lease = LeaseServer::new(LeaseService::new(Arc::clone(context), stopped.clone())).accept_compressed(GZIP);
+    ClientService::new(kv, lease, other_services(context, placement, watch, recipes, stopped), Arc::clone(context))
 }
 
 /// All services except KV and Lease.
@@ -239,6 +239,7 @@ fn other_services(
     placement: Arc<PlacementClient>,
     watch: WatchService,
     recipes: Arc<RecipeContext>,
+    stopped: watch::Receiver<bool>,
 ) -> Router {
     let cluster = ClusterServer::new(ClusterService::new(Arc::clone(context))).accept_compressed(GZIP);
     let bytes_max = context.config.receive_bytes_max();
@@ -259,6 +260,8 @@ fn other_services(
                 .max_decoding_message_size(PART_BYTES_MAX)
                 .accept_compressed(GZIP),
         )
-        .add_service(HealthServer::new(HealthService(Arc::clone(context))).accept_compressed(GZIP));
+        .add_service(
+            HealthServer::new(HealthService { context: Arc::clone(context), stopped }).accept_compressed(GZIP),
+        );
     http::add_to(routes.into_axum_router().merge(console::routes()), Arc::clone(context)).with_state(())
 }

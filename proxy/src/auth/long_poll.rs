@@ -1,6 +1,7 @@
 //! Keeps users and roles in sync with placement by long polling: one request is always pending, and placement answers when something
 //! changes.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use braid_store_client::trace::{self, RequestPhase};
 use braid_world::backoff::Backoff;
 use braid_world::clocks::MonotonicTime;
 use braid_world::{sabotage, world};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use super::{Auth, AuthCache, OFF, ON, RightsAge, UNHEARD};
@@ -60,7 +61,14 @@ impl Auth {
     /// Asks once.
     async fn poll(&self, placement: &PlacementClient, who: FollowUsersRequest, backoff: &mut Backoff) {
         let (asked, request) = (MonotonicTime::monotonic(), FollowUsersRequest { version: self.known(), ..who });
-        let response = request_users(placement, request, Instant::now() + plus_round_trips(POLL_TIMEOUT)).await;
+        let mut requesting = pin!(request_users(placement, request, Instant::now() + plus_round_trips(POLL_TIMEOUT)));
+        let response = loop {
+            match timeout(PAGE_TIMEOUT, &mut requesting).await {
+                Ok(response) => break response,
+                Err(_) if self.known().is_none() => self.load_failure.record("still reading them from placement"),
+                Err(_) => {}
+            }
+        };
         if placement.cluster_version().allows(Gate::Since0_7) {
             self.stop_expiring();
         }

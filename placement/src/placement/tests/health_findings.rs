@@ -4,10 +4,12 @@ use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::StoreId;
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::change_members_request::Change;
+use braid_proto::pb::dry_run_request::Order;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
-    ChangeMembersRequest, HealthRequest, ProxyHeartbeatRequest, RaisedAlarm, StoreSetRequest, StoreStats,
+    ChangeMembersRequest, DryRunRequest, HealthRequest, Processes, ProxyHeartbeatRequest, RaisedAlarm, StopProcesses,
+    StoreSetRequest, StoreStats,
 };
 
 use super::removal::silence;
@@ -54,6 +56,26 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
     assert!(health.starts_with(&begins), "{health}");
     assert!(health.contains(&format!("\nerror: {name} rejects puts, because its disk is full")), "{health}");
     assert!(health.contains("lack a majority of replicas with space"), "{health}");
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_fails_during_the_dry_run_of_a_stop_is_not_counted_on() {
+    let mut world = World::start(3, 3, paused).await;
+    world.until_ready().await;
+    let leader = world.group.leader().await.id();
+    let victim = world.group.members.keys().copied().find(|id| *id != leader).expect("a follower");
+    let stopped = Some(Processes { member_ids: vec![leader], ..Processes::default() });
+    let request = DryRunRequest { order: Some(Order::Stop(StopProcesses { stopped, without: None })) };
+    let admin = world.admin().await;
+    let (verdict, ()) = tokio::join!(admin.dry_run(Request::new(request)), async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        world.group.net.isolate(victim);
+    });
+    let verdict = verdict.expect("answered").into_inner();
+    let text = format!("placement would have no quorum: n{victim} is unresponsive");
+    assert!(verdict.risks.iter().any(|risk| risk.text == text), "{verdict:?}");
+    world.group.net.heal();
     world.group.stop_all().await;
 }
 

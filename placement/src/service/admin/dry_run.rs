@@ -5,6 +5,7 @@ use braid_planner::risks::stop::REPORT_AGE;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::dry_run_request::Order;
 use braid_proto::pb::{DryRunRequest, DryRunResponse, RegionListRequest};
+use tokio::time::sleep;
 
 use super::{AdminFailure, members, regions, schedulers, stores};
 use crate::context::PlacementContext;
@@ -18,7 +19,11 @@ pub async fn run(
     let (mut member_states, mut wanted) = (Vec::new(), RegionListRequest::default());
     context.resync(term);
     match &order {
-        Order::Stop(_) => (member_states, ()) = tokio::join!(members::list(context), tokio::time::sleep(REPORT_AGE)),
+        Order::Stop(_) => {
+            // The members' responses are then as recent as the stores' heartbeats, and a silent member does not delay the verdict.
+            sleep(REPORT_AGE / 2).await;
+            (member_states, ()) = tokio::join!(members::list(context), sleep(REPORT_AGE / 2));
+        }
         Order::Drain(drain) => {
             stores::check_drains(context, term, &Vec::from_iter(drain.store_ids.iter().copied().map(StoreId)))?;
         }
