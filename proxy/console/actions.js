@@ -1,12 +1,10 @@
 // Changes by administrators. Placement says in a dry run what an order would do and risk. The console prints that, and judges nothing itself.
 
-import { Refusal, admin } from "./api.js";
+import { admin } from "./api.js";
 import { Objection, ask } from "./dialog.js";
 import { refresh } from "./live.js";
 import { el, findingLine, keyLabel, say } from "./page.js";
 import { bound, clock, counted, internal, keyBytes, size, visible } from "./text.js";
-
-const UNIMPLEMENTED = 12;
 
 /** @param {StoreState} store */
 export const title = (store) => `${visible(store.name)} (s${store.store.id})`;
@@ -21,39 +19,32 @@ export function titleOf(id, stores) {
 const pick = (name, stores, text = title) => el("select", { name }, stores.map((store) => el("option", { value: store.store.id }, text(store))));
 
 /** @param {DryRunRequest} request */
-async function dryRun(request) {
-  try {
-    return await admin("DryRun", request);
-  } catch (error) {
-    // Gate::Since0_7.
-    throw error.code === UNIMPLEMENTED ? new Refusal("The placement leader runs 0.6: use braid admin until it is upgraded.", error.code) : error;
-  }
-}
-
-/** @param {DryRunResponse} verdict */
-const errorKinds = ({ risks = [] }) => risks.filter((risk) => risk.severity === "error").map((risk) => risk.kind);
+const dryRun = (request) => admin("DryRun", request);
 
 /** @param {DryRunResponse} verdict */
 const describe = (verdict) => el("div", {},
   verdict.effect && el("p", {}, visible(verdict.effect)),
   (verdict.risks || []).map(findingLine),
-  errorKinds(verdict).length > 0 && el("label", { class: "consent" }, el("input", { type: "checkbox", required: true }), " I accept these risks"));
+  verdict.risks?.some((risk) => risk.severity === "error")
+    && el("label", { class: "consent" }, el("input", { type: "checkbox", required: true }), " I accept these risks"));
 
 /**
  * A dialog that shows placement's verdict. The verdict is fetched again before the order, because the dialog may have been open for long.
  * @param {import("./dialog.js").Question} question @param {(fields: any) => DryRunRequest} request
  */
 function askWithVerdict(question, request) {
-  /** @type {string[]} */
+  /** @type {Risk[]} */
   let shown = [];
+  const wasShown = (/** @type {Risk} */ { kind, severity, regions = 0 }) => shown.some((one) => (
+    one.kind === kind && one.severity === severity && (one.regions || 0) >= regions));
   const preview = async (fields) => {
     const verdict = await dryRun(request(fields));
-    shown = errorKinds(verdict);
+    shown = verdict.risks || [];
     return describe(verdict);
   };
   const act = async (fields) => {
-    const verdict = await dryRun(request(fields));
-    if (errorKinds(verdict).some((kind) => !shown.includes(kind))) throw new Objection("The cluster has changed since this was checked. Nothing was done.");
+    const { risks = [] } = await dryRun(request(fields));
+    if (!risks.every(wasShown)) throw new Objection("The cluster has changed since this was checked. Nothing was done.");
     return question.act(fields);
   };
   ask({ ...question, preview, act });

@@ -2,12 +2,13 @@
 
 import { session } from "./session.js";
 
-// A browser opens six connections to a host. One is left for `probe`, which must not wait behind slow requests.
-const READS_MAX = 5;
+// A browser opens six connections to a host. One is left for the user's action, and one for `probe`, which must not wait behind slow requests.
+const READS_MAX = 4;
 // The server gives up sooner, so these end only requests whose connection was dropped silently.
 const READ_TIMEOUT_MS = 20000;
 const CHANGE_TIMEOUT_MS = 45000;
 const PROBE_TIMEOUT_MS = 5000;
+const UNIMPLEMENTED = 12;
 
 /** The server has rejected a request. `code` is gRPC's. */
 export class Refusal extends Error {
@@ -17,9 +18,9 @@ export class Refusal extends Error {
     this.code = code;
     this.isFromPlacement = isFromPlacement;
   }
-  // The user is not logged in, or no longer.
+  // The user is not logged in, or no longer. A JWT also ends with every change of users or roles.
   get wantsUser() {
-    return this.code === 16 || /user name is empty|invalid auth token/.test(this.message);
+    return this.code === 16 || /user name is empty|invalid auth token|revision of auth store is old/.test(this.message);
   }
   // The user is logged in, but lacks the rights.
   get isForbidden() {
@@ -74,14 +75,20 @@ export async function read(path, options) {
   }
 }
 
-/** Whether the server responds. If it does not, all requests in flight fail, so that later ones get new connections. */
+/** Whether the server responds. After a silence, all requests in flight fail, so that later ones get new connections. */
 export async function probe() {
   const before = responses;
-  // A reverse proxy responds with an error in the server's place.
-  const isResponding = await send("icon.svg", {}, PROBE_TIMEOUT_MS).then(({ response }) => response.ok, () => responses > before);
-  if (!isResponding) inFlight.forEach((abort) => abort.abort());
-  return isResponding;
+  try {
+    // A reverse proxy responds with such an error in the server's place.
+    return (await send("icon.svg", {}, PROBE_TIMEOUT_MS)).response.status < 502;
+  } catch {
+    if (responses === before) inFlight.forEach((abort) => abort.abort());
+    return responses > before;
+  }
 }
+
+/** Whether a request that failed like this may have been executed. @param {Error} error */
+export const isUncertain = (error) => error instanceof NoResponse || (error instanceof Refusal && error.isUnavailable);
 
 /** @param {string} path @param {object} body @param {AbortSignal} [signal] Given for a screen's reads, and absent for a user's actions. */
 async function post(path, body, signal, isLogin = false) {
@@ -120,7 +127,10 @@ export const etcd = (path, body, signal) => post(`/v3/${path}`, body, signal);
  * @returns {Promise<Admin[Method]["response"]>}
  */
 export async function admin(method, body, signal) {
-  const answer = await post(`/console/api/${method}`, body, signal);
+  const answer = await post(`/console/api/${method}`, body, signal).catch((error) => {
+    // Gate::Since0_7.
+    throw error.code === UNIMPLEMENTED ? new Refusal("The placement leader runs 0.6: use braid admin until it is upgraded.", error.code) : error;
+  });
   if (answer.failed) throw new Refusal(answer.failed, 9);
   // An empty answer would look as if nothing had happened.
   if (answer.coverage && answer.coverage.from_ms === answer.coverage.until_ms) throw new Refusal("Only the last hour is retained.", 11);

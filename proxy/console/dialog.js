@@ -1,6 +1,6 @@
 // The dialog in which a user confirms a change. At most one is open.
 
-import { NoResponse, Refusal } from "./api.js";
+import { isUncertain } from "./api.js";
 import { refresh } from "./live.js";
 import { el, say } from "./page.js";
 
@@ -59,13 +59,15 @@ export function ask({ title, text, fields = [], verb, isDangerous, preview, act 
   };
   form.onsubmit = async (event) => {
     event.preventDefault();
-    button.disabled = true;
+    const chosen = entered();
+    // A change of a list would start a preview, which enables the button.
+    const lists = form.querySelectorAll("select");
+    for (const control of [button, ...lists]) control.disabled = true;
     try {
-      say(await act(entered()));
+      say(await act(chosen).finally(() => lists.forEach((list) => { list.disabled = false; })));
       dialog.close();
     } catch (error) {
-      const isUncertain = error instanceof NoResponse || (error instanceof Refusal && error.isUnavailable);
-      const message = isUncertain ? `${error.message.replace(/\.$/, "")}. The change may or may not have been made.` : error.message;
+      const message = isUncertain(error) ? `${error.message.replace(/\.$/, "")}. The change may or may not have been made.` : error.message;
       // The user has closed the dialog without waiting.
       if (!dialog.open && dialog === current) say(message);
       if (preview) showPreview(message);

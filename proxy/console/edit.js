@@ -1,7 +1,7 @@
 // Dialogs that create, change and delete a key. Every write is a compare-and-swap, so none replaces a value that the user has not seen.
 
 import { valueLink } from "./address.js";
-import { Refusal, admin, etcd } from "./api.js";
+import { Refusal, admin, etcd, isUncertain } from "./api.js";
 import { asText, isJson } from "./decode.js";
 import { Objection, ask } from "./dialog.js";
 import { difference } from "./diff.js";
@@ -22,7 +22,7 @@ export const create = (suggestion) => ask({
   verb: "Create",
   async act(fields) {
     const key = keyBytes(fields.key);
-    if (await put({ key: toBase64(key) }, encoded(fields.value, "\n"))) throw new Objection("This key already exists, with another value. Nothing was written.");
+    if (await put({ key: toBase64(key) }, encoded(fields.value, "\n"))) throw new Objection("This key already exists. Nothing was written.");
     location.hash = valueLink(keyText(key));
     return "Created";
   },
@@ -83,13 +83,19 @@ export function drop(kv) {
   });
 }
 
-/** Returns nothing if the key has `value` now, and otherwise what is there instead of `base`. @param {Version} base @param {string} value */
+// Identifies the last write, if its response was lost. A repetition that finds its own value is no conflict.
+let unconfirmed = "";
+
+/** Returns nothing if `value` was written, and otherwise what is there instead of `base`. @param {Version} base @param {string} value */
 async function put(base, value) {
+  const write = `${base.key} ${base.mod_revision} ${value}`;
+  const isRepeated = write === unconfirmed;
+  unconfirmed = "";
   try {
     const found = await swap(base, { request_put: { key: base.key, value, lease: base.lease } });
-    // An earlier attempt has succeeded, but its response was lost.
-    return found?.mod_revision && (found.value || "") === value ? null : found;
+    return isRepeated && found?.mod_revision && (found.value || "") === value ? null : found;
   } catch (error) {
+    if (isRepeated || isUncertain(error)) unconfirmed = write;
     throw /database space exceeded/.test(error.message) ? new Refusal(await whyFull(base.key), error.code) : error;
   }
 }

@@ -16,6 +16,8 @@ import { InvalidKey } from "./text.js";
 const PAUSE_MS = 3000;
 // After errors, the pause doubles up to this.
 const PAUSE_MS_MAX = 12000;
+// Rights rarely change, and every rejected request is audited.
+const FORBIDDEN_PAUSE_MS = 60000;
 // A costly reading pauses this many times as long as it took, so an open console costs a large cluster no more than a small one.
 const COSTLY_PAUSE_FACTOR = 10;
 // A refresh that takes longer makes the screen out of date.
@@ -77,15 +79,19 @@ class Reading {
     this.request = null;
     this.failures = result.error ? this.failures + 1 : 0;
     const tookMs = this.pace === "costly" ? Date.now() - sentAt : 0;
-    const isFinal = this.pace === "once" && !result.error;
-    // One slow response is no reason for a long pause.
-    const costMs = Math.min(tookMs, this.tookMs);
+    this.dueAt = Date.now() + this.pauseMs(result.error, tookMs);
     this.tookMs = tookMs;
-    this.dueAt = Date.now() + (result.error ? Math.min(PAUSE_MS_MAX, PAUSE_MS * 2 ** (this.failures - 1))
-      : isFinal ? Infinity : Math.max(PAUSE_MS, COSTLY_PAUSE_FACTOR * costMs));
     if (result.error instanceof NoResponse && this.result) return;
     Object.assign(this, { result, readAt: sentAt, staleAt: this.dueAt + REFRESH_MS_MAX + 2 * tookMs });
     drawSoon();
+  }
+
+  /** @param {Error | undefined} error @param {number} tookMs */
+  pauseMs(error, tookMs) {
+    if (error instanceof Refusal && error.isForbidden) return FORBIDDEN_PAUSE_MS;
+    if (error) return Math.min(PAUSE_MS_MAX, PAUSE_MS * 2 ** (this.failures - 1));
+    // One slow response is no reason for a long pause.
+    return this.pace === "once" ? Infinity : Math.max(PAUSE_MS, COSTLY_PAUSE_FACTOR * Math.min(tookMs, this.tookMs));
   }
 }
 

@@ -3,7 +3,7 @@
 import { paged } from "./address.js";
 import { etcdQuery, part, query } from "./live.js";
 import { el, facts, section, table, tag } from "./page.js";
-import { visible } from "./text.js";
+import { counted, visible } from "./text.js";
 
 export function show() {
   const [health, upgrade] = [query("Health"), query("UpgradeStatus")];
@@ -13,7 +13,7 @@ export function show() {
     el("h1", {}, "Members"),
     part(() => version(upgrade.get().status)),
     part(() => placementMembers(health.get()), () => null),
-    part(() => releases(upgrade.get().status), () => null),
+    upgrade.peek() && releases(upgrade.peek().status),
     section("Client endpoints", part(() => paged(listed.get().members || [], (page) => table([
       ["Name", (member) => visible(member.name)],
       ["Endpoints", (member) => visible((member.clientURLs || []).join(", ")), "wide"],
@@ -35,7 +35,8 @@ export const placementMembers = ({ members = [] }) => section("Placement members
   ["Address", (member) => visible(member.peer_addr)],
   ["Role", (member) => (member.silent ? tag("unreachable", "error") : member.leads ? tag("leader", "good") : tag("follower"))],
   ["", (member) => member.silent || (member.lags && "raft log is lagging") || (member.learns && "learner, not yet voting")
-    || (!member.votes && "has lost its data or not joined yet"), "wide"],
+    || (!member.votes && "has lost its data or not joined yet") || (member.lacks_users && "cannot load the users")
+    || (member.unreachable_members && `cannot reach ${counted(member.unreachable_members.length, "other member")}`), "wide"],
 ], members, "None", "cards"));
 
 /** Those that hold up an upgrade come first. @param {UpgradeStatus} status */

@@ -19,11 +19,13 @@ const LISTED_KEYS_MAX = 200000;
 const PAGE_KEYS_MIN = 16;
 const PAGE_KEYS_MAX = 4096;
 // More than this is read only on request.
-const MEASURED_KEYS_MAX = 20000;
+const MEASURED_KEYS_MAX = 5000;
 const MEASURED_BYTES_MAX = 16 << 20;
-// Pages of values aim at this size. They have few keys, because the next values may be much larger than the last ones.
+// Pages of values aim at this size. etcd's API limits only their number of keys, and the next values may be much larger than the last ones.
+// So pages stay very short unless the user has asked for the sizes.
 const PAGE_BYTES = 2 << 20;
-const PAGE_VALUES_MAX = 256;
+const PAGE_VALUES_MAX = 128;
+const PAGE_VALUES_MAX_UNASKED = 16;
 
 /** @typedef {{name: Uint8Array, keys: number}} Row A folder, or the prefix itself for the keys directly below it. */
 /** @typedef {{keys: number, bytes: number, writes: number}} Sizes */
@@ -44,7 +46,9 @@ function usage(prefix) {
   const keys = rows.reduce((sum, row) => sum + row.keys, 0);
   const { requestedAt } = screenState();
   const measuring = keys > 0 && (requestedAt || keys <= MEASURED_KEYS_MAX) && reading(["sizes", keyText(prefix), from, next && keyText(next), requestedAt],
-    (signal, report) => measure(new Cursor(start, next || behind(prefix), signal), prefix, requestedAt ? Infinity : MEASURED_BYTES_MAX, report), "once");
+    (signal, report) => measure(new Cursor(start, next || behind(prefix), signal), prefix, Boolean(requestedAt), report)
+      // Nobody has asked for the sizes, so a failure is not worth reading the values again.
+      .catch((error) => (requestedAt ? Promise.reject(error) : null)), "once");
   const measured = measuring ? measuring.peek() : null;
   const sizesOf = (/** @type {Row} */ row) => measured?.sizes.get(comparable(row.name));
   const sorted = rows.map((row) => ({ ...row, sizes: sizesOf(row) })).sort((a, b) => (b.sizes?.bytes || 0) - (a.sizes?.bytes || 0) || b.keys - a.keys);
@@ -101,15 +105,16 @@ async function countByFolder(cursor, prefix, report) {
 }
 
 /**
- * Reads all values. `null` if they exceed `bytesMax`.
- * @param {Cursor} cursor @param {Uint8Array} prefix @param {number} bytesMax @param {(progress: string) => void} report
+ * Reads all values. `null` if they are too large to be read unasked.
+ * @param {Cursor} cursor @param {Uint8Array} prefix @param {boolean} isRequested @param {(progress: string) => void} report
  */
-async function measure(cursor, prefix, bytesMax, report) {
+async function measure(cursor, prefix, isRequested, report) {
   /** @type {Map<string, Sizes>} */
   const sizes = new Map();
   const at = Date.now();
+  const limitMax = isRequested ? PAGE_VALUES_MAX : PAGE_VALUES_MAX_UNASKED;
   for (let [limit, total] = [4, 0]; cursor.position;) {
-    if (total > bytesMax) return null;
+    if (!isRequested && total > MEASURED_BYTES_MAX) return null;
     const before = total;
     for (const kv of await cursor.page(limit, false)) {
       const key = fromBase64(kv.key);
@@ -119,7 +124,7 @@ async function measure(cursor, prefix, bytesMax, report) {
       sizes.set(name, { keys: keys + 1, bytes: bytes + length, writes: writes + Number(kv.version) });
       total += length;
     }
-    limit = Math.max(1, Math.min(PAGE_VALUES_MAX, 2 * limit, Math.floor((limit * PAGE_BYTES) / (total - before + 1))));
+    limit = Math.max(1, Math.min(limitMax, 2 * limit, Math.floor((limit * PAGE_BYTES) / (total - before + 1))));
     report(`${size(total)} read`);
   }
   return { sizes, at };

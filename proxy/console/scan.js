@@ -1,6 +1,7 @@
 // Reads ranges of keys page by page, and groups keys by prefix like the files of directories.
 
 import { admin, etcd } from "./api.js";
+import { session } from "./session.js";
 import { behind, comparable, fromBase64, internal, toBase64 } from "./text.js";
 
 // A range with more regions is read in parts, because etcd's Range always counts the whole range, whatever its limit.
@@ -8,6 +9,9 @@ const REGIONS_MAX = 64;
 // The internal key after all users' keys.
 const USERS_END = toBase64(Uint8Array.of(0x21));
 const SLASH = 0x2f;
+
+// Only administrators may list regions. Others try once, because every rejected request is audited.
+let userWithoutRegions = null;
 
 /** As the start of a range, the first possible key. As its end, "no end". */
 export const ZERO = Uint8Array.of(0);
@@ -71,12 +75,12 @@ export class Cursor {
 
   /** The key after `length` regions, or the end of the range if few are left. @param {number} length */
   async endOfPart(length) {
-    if (this.hasFewRegions) return this.end;
+    if (this.hasFewRegions || session.name === userWithoutRegions) return this.end;
     const limit = Math.max(length, REGIONS_MAX) + 1;
     const request = { start: internal(this.position), end: isOpen(this.end) ? USERS_END : internal(this.end), limit };
     const { regions = [] } = await admin("RegionList", request, this.signal).catch((error) => {
-      // Only administrators may list regions.
       if (!error.isForbidden) throw error;
+      userWithoutRegions = session.name;
       return { regions: [] };
     });
     this.hasFewRegions = regions.length < limit;

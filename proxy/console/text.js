@@ -37,19 +37,22 @@ export function keyText(bytes) {
 
 // Emoji, currency signs and East Asian punctuation. Other symbols include dashes, slashes and quotes that look like those of ASCII.
 const SYMBOL = /[\p{Emoji_Presentation}€£¥、。「」『』【】]/u;
-// Cyrillic and Greek letters that look like Latin ones, or like each other.
-const LOOKALIKES = /^[аеорсухіјѕһԁԛԝӏАВЕКМНОРСТУХІЈЅԚԜӀГПФονρικυαϲϳΑΒΕΖΗΙΚΜΝΟΡΤΥΧΓΠΦ\p{M}]+$/u;
+// Cyrillic, Greek and Armenian letters that look like Latin ones, or like each other.
+const LOOKALIKES = /^[аеорсухіјѕһԁԛԝӏАВЕКМНОРСТУХІЈЅԚԜӀГПФονρικυαϲϳΑΒΕΖΗΙΚΜΝΟΡΤΥΧΓΠΦօոսհզցՕՍՏ\p{M}]+$/u;
+// What is shown as text in a word that also has ASCII letters.
+const BESIDE_LATIN = /[\p{Script=Latin}\p{Script=Han}\p{Script_Extensions=Hiragana}\p{Script=Katakana}\p{Script=Hangul}\p{M}]/u;
 
 /** @param {string} word Letters, marks and digits. */
 function wordText(word) {
-  const isOneScript = /^[\p{Script=Cyrillic}\p{M}]+$|^[\p{Script=Greek}\p{M}]+$/u.test(word);
+  const isOneScript = /^[\p{Script=Cyrillic}\p{M}]+$|^[\p{Script=Greek}\p{M}]+$|^[\p{Script=Armenian}\p{M}]+$/u.test(word);
   const imitatesLatin = !isOneScript || LOOKALIKES.test(word);
   // The same letter can be one character, or a base with marks. Only the usual form is shown as text.
   const isComposed = word === word.normalize("NFC");
   return word.replace(/[^a-zA-Z]/gu, (char) => (
     /\p{Default_Ignorable_Code_Point}|[\p{Lm}ǀǃɑɡ]/u.test(char) && !/[ー々]/.test(char)
     || /^[ -~]+$/.test(char.normalize("NFKC"))
-    || (imitatesLatin && /[\p{Script=Cyrillic}\p{Script=Greek}\p{Script=Cherokee}]/u.test(char))
+    || (imitatesLatin && /[\p{Script=Cyrillic}\p{Script=Greek}\p{Script=Armenian}\p{Script=Cherokee}]/u.test(char))
+    || (/[a-zA-Z]/.test(word) && !BESIDE_LATIN.test(char))
     || (!isComposed && (/[\p{M}\u1100-\u11ff]/u.test(char) || char !== char.normalize("NFC"))) ? escaped(char) : char));
 }
 

@@ -66,7 +66,7 @@ fn folders_are_browsed_page_by_page(browser: &Browser, cluster: &TestCluster) {
 
 fn names_are_readable_and_distinct(browser: &Browser, cluster: &TestCluster) {
     // In key order, each with its text.
-    let keys: [(&[u8], &str); 14] = [
+    let keys: [(&[u8], &str); 15] = [
         (br"\x20", r"\\x20"),
         (b"a  b", r"a\x20\x20b"),
         (b"a b", "a b"),
@@ -77,6 +77,7 @@ fn names_are_readable_and_distinct(browser: &Browser, cluster: &TestCluster) {
         (b"path", "path"),
         ("path\u{200b}".as_bytes(), r"path\xe2\x80\x8b"),
         ("p\u{430}th".as_bytes(), r"p\xd0\xb0th"),
+        ("p\u{585}th".as_bytes(), r"p\xd6\x85th"),
         ("ключ".as_bytes(), "ключ"),
         ("שלום".as_bytes(), "שלום"),
         ("配置".as_bytes(), "配置"),
@@ -84,7 +85,7 @@ fn names_are_readable_and_distinct(browser: &Browser, cluster: &TestCluster) {
     ];
     put_all(cluster, keys.iter().enumerate().map(|(at, (key, _))| ([b"/t/", *key].concat(), format!("value {at}."))));
     visit(browser, cluster, "keys/%2Ft%2F");
-    browser.reads("14 keys");
+    browser.reads("15 keys");
     assert_eq!(names(browser), keys.map(|(_, text)| text));
     browser.check_layout("names");
     for (at, (_, text)) in keys.iter().enumerate() {
@@ -107,9 +108,10 @@ fn keys_are_created(browser: &Browser, cluster: &TestCluster) {
     browser.tab("Keys");
     browser.button("New key");
     browser.types("//dialog//input", "missing");
-    browser.types(DRAFT, "other");
+    browser.types(DRAFT, "new");
     browser.button("Create");
     browser.reads("This key already exists");
+    browser.types(DRAFT, "other");
     browser.types("//dialog//input", "/new/名");
     browser.button("Create");
     browser.shows("//h1[.='/new/名']");

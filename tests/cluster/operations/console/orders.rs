@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::browser::Browser;
-use super::{noise, put_all, visit};
+use super::{MOCK, noise, put_all, visit};
 use crate::faults::kill::wait_fully_replicated;
 use crate::harness::{TestCluster, WAIT_TIMEOUT, cases, free_url, texts, wait_for};
 
@@ -189,7 +189,13 @@ fn a_drain_without_enough_stores_says_what_it_waits_for(browser: &Browser, clust
     open_store(browser, cluster, "small");
     browser.shows("//h1/span[@class='tag error']");
     open_store(browser, cluster, "store-1");
+    // The first verdict is from a time without risks, as in a dialog that has been open for long.
+    browser.run(&format!("const real = fetch; {MOCK} mock('DryRun', () => (window.fetch = real, {{}}));"));
     browser.button("Drain");
+    browser.shows("//dialog");
+    browser.button("Drain");
+    browser.reads("The cluster has changed since this was checked.");
+    assert_eq!(drain_of(cluster, "store-1"), Value::Null);
     browser.reads("Only 2 other stores respond");
     browser.click(CONSENT);
     browser.button("Drain");
