@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use braid_proto::key::{KeyRange, lease_key, user_key};
+use braid_proto::key::{KeyRange, lease_key};
+use braid_proto::pb::LockRange;
 use braid_proto::pb::region_request::Op;
 use braid_store_core::load::{KeySample, LoadRates, LoadSplitError};
 use bytes::Bytes;
@@ -64,9 +65,9 @@ impl LoadRecorder {
         let count = self.ops.fetch_add(ops, Ordering::Relaxed);
         let stride = self.stride.load(Ordering::Relaxed) / ops;
         let taken = stride <= 1 || count.wrapping_mul(SCATTER) < u64::MAX / stride;
-        if taken && let Some(key) = key_of(op, count.wrapping_mul(SCATTER) >> 24) {
+        if taken && let Some(keys) = keys_of(op, count.wrapping_mul(SCATTER) >> 24) {
             let now = now();
-            self.state.lock().sample.touch(&key, now);
+            self.state.lock().sample.touch_range(&keys, now);
         }
         true
     }
@@ -125,45 +126,48 @@ fn is_client_request(op: &Op) -> bool {
     of_leases || is_read || is_last_agent || matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Lock(_))
 }
 
-/// A key that the request touches. If there are several, they take turns.
-fn key_of(op: &Op, turn: u64) -> Option<Bytes> {
+/// A key or range that the request touches. If there are several, they take turns.
+fn keys_of(op: &Op, turn: u64) -> Option<KeyRange> {
     let one_of = |count: usize| (turn % count.max(1) as u64) as usize;
+    let locked = |ranges: &[LockRange]| {
+        ranges.get(one_of(ranges.len())).map(|range| KeyRange { start: range.start.clone(), end: range.end.clone() })
+    };
+    let lease = |id| KeyRange::single(lease_key(id));
     Some(match op {
-        Op::Read(read) => user_key(&read.range.as_ref()?.key),
-        Op::Put(put) => user_key(&put.key),
-        Op::DeleteRange(delete) => user_key(&delete.key),
+        Op::Read(read) => read.range.as_ref().map(|range| KeyRange::user(&range.key, &range.range_end))?,
+        Op::Put(put) => KeyRange::user(&put.key, &[]),
+        Op::DeleteRange(delete) => KeyRange::user(&delete.key, &delete.range_end),
         Op::Txn(txn) => {
-            let compares = txn.compare.iter().map(|compare| &compare.key);
-            let keys: Vec<&Bytes> = compares.chain(txn.success.iter().filter_map(key_of_op)).collect();
-            user_key(keys.get(one_of(keys.len()))?)
+            let compares = txn.compare.iter().map(|compare| (&compare.key[..], &compare.range_end[..]));
+            let spans: Vec<_> = compares.chain(txn.success.iter().filter_map(span_of)).collect();
+            let (key, range_end) = spans.get(one_of(spans.len()))?;
+            KeyRange::user(key, range_end)
         }
-        Op::Decide(decide) => {
-            let ranges = &decide.last_agent.as_ref()?.ranges;
-            ranges.get(one_of(ranges.len()))?.start.clone()
-        }
-        Op::Lock(lock) => lock.ranges.get(one_of(lock.ranges.len()))?.start.clone(),
-        Op::GrantLease(grant) => lease_key(grant.id),
-        Op::RevokeLease(revoke) => lease_key(revoke.id),
-        Op::KeepLease(keep) => lease_key(*keep.ids.get(one_of(keep.ids.len())).unwrap_or(&keep.id)),
-        Op::LeaseState(state) => lease_key(state.id),
+        Op::Decide(decide) => locked(&decide.last_agent.as_ref()?.ranges)?,
+        Op::Lock(lock) => locked(&lock.ranges)?,
+        Op::GrantLease(grant) => lease(grant.id),
+        Op::RevokeLease(revoke) => lease(revoke.id),
+        Op::KeepLease(keep) => lease(*keep.ids.get(one_of(keep.ids.len())).unwrap_or(&keep.id)),
+        Op::LeaseState(state) => lease(state.id),
         _ => return None,
     })
 }
 
-fn key_of_op(op: &braid_proto::etcd::etcdserverpb::RequestOp) -> Option<&Bytes> {
+/// The `key` and `range_end` of an operation in a transaction.
+fn span_of(op: &braid_proto::etcd::etcdserverpb::RequestOp) -> Option<(&[u8], &[u8])> {
     use braid_proto::etcd::etcdserverpb::request_op::Request;
     match op.request.as_ref()? {
-        Request::RequestRange(range) => Some(&range.key),
-        Request::RequestPut(put) => Some(&put.key),
-        Request::RequestDeleteRange(delete) => Some(&delete.key),
+        Request::RequestRange(range) => Some((&range.key[..], &range.range_end[..])),
+        Request::RequestPut(put) => Some((&put.key[..], &[])),
+        Request::RequestDeleteRange(delete) => Some((&delete.key[..], &delete.range_end[..])),
         Request::RequestTxn(_) => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::etcd::etcdserverpb::PutRequest;
-    use braid_proto::pb::{FrontierRequest, KeepLeaseRequest};
+    use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
+    use braid_proto::pb::{FrontierRequest, KeepLeaseRequest, ReadRequest};
     use braid_scripts::rng::TestRng;
 
     use super::*;
@@ -187,6 +191,32 @@ mod tests {
         load.on_range_changed(1_000);
         load.count_request(&batch, || 1_000);
         assert_eq!(load.fold(2_000).ops(), 100);
+    }
+
+    /// The split key after 40 rounds of these requests.
+    fn split_key_of(round: impl Fn(u64) -> Vec<Op>) -> Result<Bytes, LoadSplitError> {
+        let load = LoadRecorder::default();
+        load.set_leading(true, 0);
+        (0..40).flat_map(round).for_each(|op| assert!(load.count_request(&op, || 0)));
+        load.split_key(&all(), 1_000)
+    }
+
+    #[test]
+    fn a_polled_queue_is_not_split_but_scattered_scans_are() {
+        let list = |key: String, end: String| {
+            let range = RangeRequest { key: key.into(), range_end: end.into(), ..RangeRequest::default() };
+            Op::Read(ReadRequest { range: Some(range), ..ReadRequest::default() })
+        };
+        let poll = || list("k".to_owned(), "l".to_owned());
+        let scattered = |job: u64| job * 17 % 40;
+        assert_eq!(split_key_of(|job| vec![put(job), poll(), put(job)]), Err(LoadSplitError::Moving));
+        assert_eq!(split_key_of(|job| vec![put(job), poll(), poll(), poll()]), Err(LoadSplitError::Polled));
+        // The polls do not draw the cut to the first key.
+        assert_eq!(split_key_of(|job| vec![put(scattered(job)), poll()]), Ok(KeyRange::user(b"k00020", &[]).start));
+        let directory = |job| vec![list(format!("k{:05}/", scattered(job)), format!("k{:05}0", scattered(job)))];
+        assert_eq!(split_key_of(directory), Ok(KeyRange::user(b"k00020/", &[]).start));
+        let page = |job| vec![list(format!("k{:05}", scattered(job)), "l".to_owned())];
+        assert_eq!(split_key_of(page), Ok(KeyRange::user(b"k00020", &[]).start));
     }
 
     #[test]

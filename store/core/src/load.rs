@@ -4,7 +4,7 @@
 //! second it adds the counts to [`LoadRates`]. Reported rates lag on purpose ([`rate_to_report`]), so that a region whose load has not
 //! changed has nothing to report.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use braid_proto::key::{KeyRange, TAG_USER, lease_of};
 use bytes::Bytes;
@@ -22,6 +22,9 @@ const COUNTED_MS: u64 = 1_000;
 const HALF_SHARE: usize = 6;
 /// The load is moving if, of the newer half of a sample, all but one in this many keys lie beyond the whole older half.
 const MOVING_SHARE: usize = 10;
+
+/// A range is polled if the sample has its first key this often.
+const POLLS_MIN: usize = 3;
 
 /// Recent operations and bytes per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -87,10 +90,10 @@ pub fn size_to_report(reported: u64, now: u64, slack: u64) -> u64 {
     if reported > 0 && reported.abs_diff(now) <= (reported / 32).max(slack) { reported } else { now }
 }
 
-/// Recently used keys, oldest first.
+/// Recently used keys and ranges, each with its time, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct KeySample {
-    touches: VecDeque<(u64, Bytes)>,
+    touches: VecDeque<(u64, KeyRange)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,6 +102,8 @@ pub enum LoadSplitError {
     Idle,
     /// Nearly all of the load is on one key.
     OneKey,
+    /// Much of the load polls ranges, which both halves would have to serve.
+    Polled,
     /// The load moves to ever greater, or ever smaller, keys. Wherever the region is split, all new load would go to one half.
     Moving,
 }
@@ -106,11 +111,17 @@ pub enum LoadSplitError {
 impl KeySample {
     /// Adds a use of the internal key `key` at time `now`, in milliseconds.
     pub fn touch(&mut self, key: &[u8], now: u64) {
+        self.touch_range(&KeyRange::single(Bytes::copy_from_slice(key)), now);
+    }
+
+    /// Adds a use of a range of internal keys.
+    pub fn touch_range(&mut self, keys: &KeyRange, now: u64) {
         if self.touches.len() >= SAMPLE_KEYS {
             self.touches.pop_front();
         }
-        // Copies the key. A slice would keep the whole buffer of its request in memory.
-        self.touches.push_back((now, Bytes::copy_from_slice(key)));
+        // Copies the keys. A slice would keep the whole buffer of its request in memory.
+        let (start, end) = (Bytes::copy_from_slice(&keys.start), Bytes::copy_from_slice(&keys.end));
+        self.touches.push_back((now, KeyRange { start, end }));
     }
 
     pub fn clear(&mut self) {
@@ -119,27 +130,45 @@ impl KeySample {
 
     /// The key at which to split the load in half: a key of user data or of a lease, strictly inside `range`, with about half of the sample
     /// on each side.
+    ///
+    /// A range counts at its first key, because most scans have a limit. But a polled range that spans the split key is on neither side:
+    /// both halves would have to serve it, and the right half would see it at its own first key.
     pub fn split_key(&self, range: &KeyRange, now: u64) -> Result<Bytes, LoadSplitError> {
-        let lately =
-            self.touches.iter().filter(|(at, key)| now.saturating_sub(*at) <= SAMPLE_MS && range.contains(key));
-        let by_time: Vec<&Bytes> = lately.map(|(_, key)| key).collect();
+        let lately = self.touches.iter().filter(|(at, _)| now.saturating_sub(*at) <= SAMPLE_MS);
+        let inside: Vec<KeyRange> =
+            lately.map(|(_, keys)| keys.intersect(range)).filter(|keys| !keys.is_empty()).collect();
+        let counted_at = |keys: &KeyRange| match inside.iter().filter(|other| other.start == keys.start).count() {
+            POLLS_MIN.. => keys.clone(),
+            _ => KeyRange::single(keys.start.clone()),
+        };
+        let by_time: Vec<KeyRange> = inside.iter().map(counted_at).collect();
         if by_time.len() < SAMPLE_KEYS_MIN {
             return Err(LoadSplitError::Idle);
         }
-        let mut keys = by_time.clone();
-        keys.sort_unstable();
         let may_cut = |key: &Bytes| (key.first() == Some(&TAG_USER) && key.len() > 1) || lease_of(key).is_some();
-        let inside = |key: &Bytes| may_cut(key) && *key > range.start;
-        let cuts = (1..keys.len()).filter(|at| keys[*at] != keys[*at - 1] && inside(keys[*at]));
+        let cuts: BTreeSet<&Bytes> =
+            by_time.iter().map(|keys| &keys.start).filter(|key| may_cut(key) && **key > range.start).collect();
         // The keys from the cut on go to the right half.
-        let best = cuts.max_by_key(|at| (*at).min(keys.len() - at));
-        let Some(best) = best.filter(|at| (*at).min(keys.len() - at) >= keys.len() / HALF_SHARE) else {
-            return Err(LoadSplitError::OneKey);
+        let is_left = |keys: &KeyRange, cut: &Bytes| !keys.end.is_empty() && keys.end <= *cut;
+        let is_right = |keys: &KeyRange, cut: &Bytes| keys.start >= *cut;
+        let smaller_half = |cut: &Bytes| {
+            let left = by_time.iter().filter(|keys| is_left(keys, cut)).count();
+            left.min(by_time.iter().filter(|keys| is_right(keys, cut)).count())
         };
-        if is_sequential(&by_time) {
+        let best = cuts.into_iter().map(|cut| (smaller_half(cut), cut)).max();
+        let Some((_, cut)) = best.filter(|(half, _)| *half >= by_time.len() / HALF_SHARE) else {
+            let polls = by_time.iter().filter(|keys| !keys.is_single()).count();
+            return Err(if polls > by_time.len() / HALF_SHARE {
+                LoadSplitError::Polled
+            } else {
+                LoadSplitError::OneKey
+            });
+        };
+        let divided = by_time.iter().filter(|keys| is_left(keys, cut) || is_right(keys, cut));
+        if is_sequential(&Vec::from_iter(divided.map(|keys| &keys.start))) {
             return Err(LoadSplitError::Moving);
         }
-        Ok(keys[best].clone())
+        Ok(cut.clone())
     }
 }
 

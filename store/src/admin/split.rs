@@ -93,7 +93,8 @@ impl AdminExecutor {
                     let load_is_indivisible = !matches!(why, LoadSplitError::OneKey);
                     let why = match why {
                         LoadSplitError::Idle => "there is too little load to choose a split key",
-                        LoadSplitError::OneKey => "all load is on one key or range: a split would not spread it",
+                        LoadSplitError::OneKey => "all load is on one key: a split would not spread it",
+                        LoadSplitError::Polled => "the load polls a range: both halves would have to serve it",
                         LoadSplitError::Moving => {
                             "the access pattern is sequential: a split would leave all load on one side"
                         }

@@ -142,7 +142,7 @@ fn only_what_was_touched_lately_and_inside_counts() {
 fn a_sample_is_bounded_and_keeps_the_newest() {
     let sample = sample(0..10_000);
     assert_eq!(sample.touches.len(), SAMPLE_KEYS);
-    assert_eq!(number(&sample.touches[0].1), 10_000 - SAMPLE_KEYS as u64);
+    assert_eq!(number(&sample.touches[0].1.start), 10_000 - SAMPLE_KEYS as u64);
     let mut rates = LoadRates::default();
     assert_eq!(rates.stride(), 1);
     rates.fold(12_800, 0, 60_000);
