@@ -149,6 +149,16 @@ mod tests {
     }
 
     #[test]
+    fn a_third_of_the_stores_has_a_replica_of_every_region() {
+        for count in [6, 12] {
+            let regions = super::first_regions(&many(3), stores(count), &PlannerConfig::default(), None, 1);
+            let on_cover =
+                |region: &Region| region.peers.iter().filter(|peer| peer.store_id <= count as u64 / 3).count();
+            assert!(regions.iter().all(|region| on_cover(region) == 1), "{regions:?}");
+        }
+    }
+
+    #[test]
     fn with_more_stores_than_replicas_the_ring_chooses_distinct_ones() {
         let regions = first_regions(&plan(&["b", "c", "d", "e", "f", "g", "h"], 3), stores(7), 1);
         for region in &regions {

@@ -1,11 +1,12 @@
 //! How busy the serial parts of a store are that belong to no thread: a region's lock, and the task of a connection.
 //!
 //! Either can be saturated while each request thread is half idle. Each part adds up its own [`BusyTime`] and publishes the share now and
-//! then, so idle parts cost nothing, and the heartbeat reads one number.
+//! then, so idle parts cost nothing, and the heartbeat reads one number. Reads on other threads are measured too ([`ReadTime`]), because
+//! they wait for the disk without using the CPU.
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -23,6 +24,27 @@ pub struct BusyTime {
     /// The end of the last use.
     counted_until: Instant,
     busy: Duration,
+}
+
+/// The total time of reads from the disk and of long scans, in microseconds. Each read counts when it ends.
+#[derive(Default)]
+pub struct ReadTime(AtomicU64);
+
+impl ReadTime {
+    /// Runs `read`, and adds its time.
+    pub fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
+        let begun = Instant::now();
+        let found = read();
+        self.0.fetch_add(begun.elapsed().as_micros() as u64, Ordering::Relaxed);
+        found
+    }
+
+    /// The time since the last call as a share of `window`, in per cent. At 100, one read was in progress on average: slow disks take little
+    /// more.
+    pub fn take_percent(&self, window: Duration) -> u32 {
+        let micros = u128::from(self.0.swap(0, Ordering::Relaxed));
+        (100 * micros / window.as_micros().max(1)).min(100) as u32
+    }
 }
 
 impl BusyPeak {
@@ -85,6 +107,16 @@ mod tests {
         part(&[(0, 600), (100, 1_000), (1_400, 2_000)]);
         part(&[(1_000, 2_000)]);
         assert_eq!([peak.take(), peak.take()], [80, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_times_of_reads_add_up_to_at_most_the_window() {
+        let (time, window) = (ReadTime::default(), Duration::from_secs(2));
+        let read = |ms| time.measure(|| _ = tokio::time::advance(Duration::from_millis(ms)).now_or_never());
+        [300, 500].into_iter().for_each(read);
+        assert_eq!([time.take_percent(window), time.take_percent(window)], [40, 0]);
+        read(9_000);
+        assert_eq!(time.take_percent(window), 100);
     }
 
     #[tokio::test(start_paused = true)]

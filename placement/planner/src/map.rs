@@ -34,6 +34,7 @@ mod backoff;
 mod changes;
 mod completeness;
 mod copysets;
+mod cover;
 mod index;
 mod keys;
 mod leader_churn;
@@ -56,6 +57,7 @@ pub use backoff::RegionBackoff;
 pub use changes::RegionMapChange;
 pub use completeness::{CompleteMap, UnreportedRange, UnreportedRanges};
 pub use copysets::{Copysets, FREE_STORES_MAX};
+pub use cover::choose_cover;
 pub use index::{RegionIndexes, around};
 use merged::KnownMerges;
 use partial_reports::PartialReports;
@@ -119,8 +121,10 @@ pub struct RegionMap {
     pub(super) interrupted: BTreeMap<RegionId, (String, TargetPlacement)>,
     /// The load of all regions that have too little to report it.
     thin: ReportedLoad,
-    /// Whether leaders gather, or load is spread.
+    /// Whether load is spread.
     pub(super) balance: super::store_condition::LoadBalanceState,
+    /// Whether leaders gather. They never do while load is spread.
+    pub(super) gathering: super::store_condition::GatheringState,
     shares: load_shares::LoadShares,
     /// How often a region was looked up. This should grow with the work to do, not with the number of regions.
     #[cfg(test)]

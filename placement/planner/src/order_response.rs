@@ -47,8 +47,14 @@ impl Planner {
         now_ms: u64,
     ) -> Vec<OperatorOrder> {
         let mut changed = BTreeSet::from([order.region.region_id()]);
+        let has_transferred = matches!(answer, OrderResponse::Leads(_));
         self.apply_response(order, answer, &mut changed, now_ms);
-        changed.into_iter().filter_map(|region| self.drive(region, now_ms)).collect()
+        let mut orders: Vec<OperatorOrder> =
+            changed.into_iter().filter_map(|region| self.drive(region, now_ms)).collect();
+        if has_transferred {
+            orders.extend(self.continue_release(now_ms));
+        }
+        orders
     }
 
     /// Adds the regions that have changed to `changed`.

@@ -44,7 +44,7 @@ pub enum SchedulerKind {
     Room,
     /// Merges regions that have long been empty into small neighbours.
     MergeEmpty,
-    /// Moves regions into teams, so that each store shares regions with few others.
+    /// Moves regions into teams, so that each store shares regions with few others, and onto the stores where leaders gather.
     Teams,
 }
 

@@ -5,6 +5,7 @@
 //! 3. Of those, the stores that are not slow, if there are any: a copy to a slow store may run out of time again and again.
 //! 4. Of those, the partners of as many of the other replicas' stores as possible (`map::Copysets`).
 //! 5. Of those, the stores that hold no more than their share, in the order of the ring. If all hold more, the emptiest one.
+//!    Before the ring, they are ordered by whether they give the region exactly one replica on the cover (`map::cover`).
 //!
 //! The first rule may leave out the store that the second would choose. `check_place` tells drains and repair when to wait for it.
 
@@ -166,8 +167,11 @@ fn best(map: &RegionMap, region: RegionId, staying: &[StoreId], mut open: Vec<&S
     let fewest = open.iter().map(strangers).min()?;
     open.retain(|store| strangers(store) == fewest);
     let mean = mean_fill(map);
-    let roomy: BTreeSet<StoreId> =
+    let mut roomy: BTreeSet<StoreId> =
         open.iter().filter(|store| store.bytes_score() <= mean).map(|store| store.id).collect();
+    let misfit = |id: &StoreId| map.copysets().cover_misfit(&[staying, &[*id]].concat());
+    let least_misfit = roomy.iter().map(misfit).min();
+    roomy.retain(|id| Some(misfit(id)) == least_misfit);
     let preferred = roomy.first().and_then(|_| map.preference().clockwise(region).find(|id| roomy.contains(id)));
     preferred.or_else(|| {
         let emptiest = open.iter().min_by(|a, b| a.bytes_score().total_cmp(&b.bytes_score()).then(a.id.cmp(&b.id)));

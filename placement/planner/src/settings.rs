@@ -169,8 +169,8 @@ pub const TABLE: &[SettingSpec] = &[
     ),
     setting!(
         "gather-ops",
-        "operations per second above which leaders are colocated with the placement leader, if it has spare CPU; small clusters need no \
-         load for this; 0: never",
+        "operations per second from which leaders gather on few stores, while those have capacity to spare; a small cluster of servers \
+         needs no load for this; 0: never",
         gather_ops as number, 0 to COUNT_MAX
     ),
     setting!("history-max", "number of finished operators to keep", history_max as number, 0 to HISTORY_MAX),

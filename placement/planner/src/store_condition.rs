@@ -1,6 +1,8 @@
 //! What the map records about the condition of the stores. The modules `schedulers::slow_stores`, `schedulers::load` and
 //! `schedulers::leader_zones` determine it.
 
+use std::collections::BTreeSet;
+
 use braid_proto::id::StoreId;
 
 /// What a store is slow at.
@@ -36,6 +38,8 @@ pub struct Utilisation {
     pub usage: f64,
     /// The same over a time that is longer than a flush or a compaction.
     pub(crate) lasting: f64,
+    /// Its [`leading_percent`](crate::StoreView::leading_percent), smoothed like `usage`.
+    pub(crate) leading: f64,
     /// What it can bear, relative to the strongest stores: above 0, at most 1.
     pub strength: f64,
     pub(crate) high_since_ms: Option<u64>,
@@ -50,6 +54,7 @@ impl Default for Utilisation {
         Self {
             usage: 0.0,
             lasting: 0.0,
+            leading: 0.0,
             strength: 1.0,
             high_since_ms: None,
             saturated_since_ms: None,
@@ -59,12 +64,50 @@ impl Default for Utilisation {
     }
 }
 
-/// Whether leaders gather, load is spread, or neither. Never both.
+/// A condition that is remembered after it has ended: briefly the first time, and for a day if it has come back within a day. So a daily
+/// cycle changes the state on its first two days only.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Recurrence {
+    /// When it was last true.
+    pub last_ms: Option<u64>,
+    /// Whether it has come back within a day of being forgotten.
+    pub recurs: bool,
+}
+
+/// Whether leaders gather, and what that decision remembers.
+#[derive(Clone, Debug, Default)]
+pub struct GatheringState {
+    /// The stores on which leaders gather; empty while they do not.
+    pub stores: BTreeSet<StoreId>,
+    /// Whether that is the store in the process of the placement leader.
+    pub is_beside_sequencer: bool,
+    /// Whether the leaders of regions without load gather too.
+    pub takes_idle_regions: bool,
+    /// Whether replicas move, so that each gathering region has one on `stores`.
+    pub shapes_copysets: bool,
+    /// The usage from which a store receives no more leaders.
+    pub calm_percent: f64,
+    /// The load has been high enough for gathering.
+    pub load: Recurrence,
+    /// Since when the load has been that high without interruption.
+    pub loaded_since_ms: Option<u64>,
+    /// The load has been too high for the gathered leaders.
+    pub release: Recurrence,
+    /// When gathering last began.
+    pub began_ms: u64,
+    /// The cluster's operations per second at the last release, if that came soon after gathering began.
+    pub unfit_ops: Option<u64>,
+    /// Until when the transfers of the last release are urgent.
+    pub releasing_until_ms: u64,
+    /// Since when a leading store has been too busy without interruption.
+    pub busy_since_ms: Option<u64>,
+    /// The number of stores at the last tick; 0 before the first.
+    pub known_stores: usize,
+}
+
+/// Whether load is spread.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LoadBalanceState {
-    pub gathers_on: Option<StoreId>,
-    /// Until when the load counts as high enough for the leaders of many regions to gather.
-    pub loaded_until_ms: u64,
     /// Set while load is spread: until when, if the stores stay calm.
     pub spreads_until_ms: Option<u64>,
     /// Whether load is spread and a store is still busy. Only then is load a reason to copy a replica.

@@ -6,6 +6,7 @@ mod drain;
 mod empty;
 mod failure_domains;
 mod full;
+mod gathering;
 mod growth;
 mod idle;
 mod idle_cost;

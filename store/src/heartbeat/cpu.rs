@@ -1,12 +1,13 @@
-//! How much of its CPU the store's process uses. Placement gathers leaders on a store that has some to spare, and spreads the
-//! load of one that has none.
+//! How much of its CPU the store's process uses, and how long its reads take. Placement gathers leaders on stores with capacity to spare,
+//! and spreads the load of one that has none.
 
 use std::time::Duration;
 
 use braid_proto::pb::StorePace;
 use braid_world::usage::{ResourceUsage, UsageSampler};
+use tokio::time::Instant;
 
-use crate::busy_time::{self, BusyPeak};
+use crate::busy_time::{self, BusyPeak, ReadTime};
 
 /// Shorter times say little. The kernel counts in hundredths of a second.
 const MEASURED_MIN: Duration = Duration::from_millis(1_900);
@@ -18,24 +19,29 @@ pub struct CpuMeter {
     last: ResourceUsage,
     /// Of the busiest region or connection, in the same time.
     peak_percent: u32,
+    read_percent: u32,
+    measured_at: Instant,
 }
 
 impl Default for CpuMeter {
     fn default() -> Self {
         let mut meter = UsageSampler::start();
-        Self { last: meter.take(Duration::ZERO).unwrap_or_default(), meter, peak_percent: 0 }
+        let last = meter.take(Duration::ZERO).unwrap_or_default();
+        Self { meter, last, peak_percent: 0, read_percent: 0, measured_at: Instant::now() }
     }
 }
 
 impl CpuMeter {
-    /// Returns `pace` with the figures for CPU. They are 0 where the system does not tell.
-    pub fn add_to(&mut self, pace: StorePace, peak: &BusyPeak) -> StorePace {
+    /// Returns `pace` with the figures for CPU and reads. They are 0 where the system does not tell.
+    pub fn add_to(&mut self, pace: StorePace, peak: &BusyPeak, reads: &ReadTime) -> StorePace {
         if let Some(usage) = self.meter.take(MEASURED_MIN) {
             (self.last, self.peak_percent) = (usage, peak.take());
+            (self.read_percent, self.measured_at) = (reads.take_percent(self.measured_at.elapsed()), Instant::now());
         }
         StorePace {
             busy_percent: busy_percent(&self.last, self.peak_percent),
             spill_percent: spill_percent(&self.last),
+            read_percent: self.read_percent,
             machine_percent: self.last.machine_percent,
             ..pace
         }

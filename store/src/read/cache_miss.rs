@@ -68,7 +68,7 @@ pub async fn from_disk<T: Send + 'static>(
 ) -> Result<T, RegionResponse> {
     let _wait = trace::wait(RequestPhase::Read);
     let (readers, region) = (&region.context().read_pool, Arc::clone(region));
-    let read = move || region.data().disk_waits().serve_miss(|| read(&region));
+    let read = move || region.context().read_time.measure(|| region.data().disk_waits().serve_miss(|| read(&region)));
     spawn_with_permit(&PLACES, waits, read, |read| readers.run(read)).await
 }
 

@@ -5,6 +5,8 @@
 //! 3. Two stores are *partners* if some team has both. A region *strays* if two of its voters are not partners.
 //!
 //! A store that joins or leaves changes only the teams around its points. Nothing is stored: each leader forms the teams again.
+//!
+//! In a cluster of any size, a region should also have exactly one replica on the cover (`cover`), so that few stores can lead all regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +14,7 @@ use braid_proto::id::{RegionId, StoreId};
 use consistent_hash_ring::{Ring, RingBuilder};
 
 use super::stores::closeness;
-use super::{RegionMap, RegionView, StoreView};
+use super::{RegionMap, RegionView, StoreView, choose_cover};
 use crate::hash_ring::spread;
 
 /// Up to this many stores, all are partners.
@@ -38,6 +40,7 @@ pub struct Copysets {
     strays: BTreeSet<RegionId>,
     /// Regions from this one on may not have been compared with these teams yet.
     unchecked: Option<RegionId>,
+    cover: BTreeSet<StoreId>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -81,6 +84,21 @@ impl Copysets {
     /// No store adds less to the crowding of this many others.
     pub fn crowding_added_min(&self, others: usize) -> u64 {
         self.closeness_min * others as u64
+    }
+
+    /// The cover, whatever administrators prefer for leaders.
+    pub fn cover(&self) -> &BTreeSet<StoreId> {
+        &self.cover
+    }
+
+    /// How many of these stores are in the cover.
+    pub fn count_in_cover(&self, stores: &[StoreId]) -> usize {
+        stores.iter().filter(|store| self.cover.contains(store)).count()
+    }
+
+    /// How well a region on these stores suits the cover; 0 is best. A second replica there takes the space of another region's first.
+    pub fn cover_misfit(&self, stores: &[StoreId]) -> i64 {
+        self.count_in_cover(stores).checked_sub(1).map_or(2, |surplus| surplus as i64)
     }
 
     pub fn strays(&self) -> &BTreeSet<RegionId> {
@@ -154,9 +172,11 @@ impl RegionMap {
     pub fn form_copysets(&mut self, replicas: usize, takes_part: impl Fn(&StoreView) -> bool) {
         let stores: Vec<&StoreView> = self.stores().filter(|store| !store.draining && takes_part(store)).collect();
         let members = if replicas > 1 && stores.len() > FREE_STORES_MAX { members(&stores) } else { Vec::new() };
+        let cover = choose_cover(&stores, replicas, None, |_| true);
         if members != self.copysets.members || replicas != self.copysets.replicas {
             self.copysets = Copysets::form(members, replicas);
         }
+        self.copysets.cover = cover;
         if let Some(first) = self.copysets.unchecked {
             let mut left = self.regions.range(first..);
             left.by_ref().take(CHECKED_MAX).for_each(|(_, region)| self.copysets.add(region));

@@ -107,6 +107,8 @@ pub struct StoreView {
     pub is_set_aside: bool,
     /// Its last heartbeat announced a shutdown.
     pub is_stopping: bool,
+    /// The store reports that new connections between it and other stores fail, so other stores lead its regions.
+    pub new_connections_fail: bool,
     /// The most bytes that were still available when it became full. Filling it that far again would only move the replicas back.
     pub full_at_bytes: u64,
     /// Set while it is short of space: how many bytes of replicas it may keep.
@@ -164,6 +166,7 @@ impl StoreView {
             full: false,
             is_set_aside: false,
             is_stopping: false,
+            new_connections_fail: false,
             full_at_bytes: 0,
             bytes_limit: None,
             cost_factor: 1,
@@ -211,7 +214,7 @@ impl StoreView {
 
     /// Whether it could lead well, wherever an administrator wants leaders.
     pub fn is_fit_to_lead(&self) -> bool {
-        self.is_in_service() && self.slow.is_none() && !self.full
+        self.is_in_service() && self.slow.is_none() && !self.full && !self.new_connections_fail
     }
 
     /// Whether its last heartbeats have arrived. A store that has just died would delay an operator until its time limit. So a store is not
@@ -246,6 +249,11 @@ impl StoreView {
     /// The operations of all regions that it leads, and the bytes written to all its replicas.
     pub fn load(&self) -> ReportedLoad {
         ReportedLoad { ops: self.held.ops + self.thin.ops, written: self.held.written + self.thin.written }
+    }
+
+    /// Its last reported usage of the resources that leaders need more of than followers do, in per cent.
+    pub fn leading_percent(&self) -> u32 {
+        self.pace.busy_percent.max(self.pace.read_percent)
     }
 
     /// The work of all its leaders and replicas.
@@ -343,6 +351,7 @@ impl RegionMap {
             }
             store.full = full;
             store.is_stopping = stats.is_stopping;
+            store.new_connections_fail = stats.new_connections_fail;
             store.is_set_aside = stats.damaged_replicas > 0 && stats.regions == 0;
         }
     }

@@ -5,6 +5,9 @@
 //! these, regions that prefer it by the ring go first. Hot regions go last, and not at all while the hot scheduler copies replicas, so
 //! that the two do not move the same region back and forth. No replica moves to a slow store.
 //!
+//! Before the ring, it counts whether a move suits the cover (`map::cover`). While leaders gather, a region loses its last replica there only
+//! beyond an [`ImbalanceAllowance`].
+//!
 //! A large cluster finds its moves in another way (`between_copysets`).
 
 use std::collections::BTreeMap;
@@ -14,7 +17,7 @@ use braid_proto::text::counted;
 
 use crate::map::{REGION_BYTES_MIN, RegionView, StoreView, around};
 use crate::scheduler::{PlanCandidate, SchedulerPass, SchedulerProposal, first_ready};
-use crate::schedulers::copysets::ReplicaMove;
+use crate::schedulers::copysets::{ImbalanceAllowance, ReplicaMove, leaves_cover};
 use crate::schedulers::load;
 use crate::select_store;
 
@@ -95,13 +98,15 @@ fn plan<'a>(
     let (map, mean) = (pass.map, select_store::mean_led(pass.map));
     let lacks_leaders =
         target.may_lead() && target.leader_score() < mean && load::new_stores_first(pass, target).is_none();
-    let passes_leader = lacks_leaders && source.leader_score() > mean;
+    let passes_leader = lacks_leaders && source.leader_score() > mean && !map.gathering.is_on();
     let leads = |region: &RegionView| region.leader_store() == source.id;
     let fitting = regions.iter().copied().filter(|region| move_obstacle(pass, region, source, target).is_none());
     let region = fitting.max_by_key(|region| {
         let rank = |store| map.preference().rank(region.id(), store) as i64;
         let is_cool = !load::owns(map, pass.config, region);
-        (is_cool, leads(region) == passes_leader, rank(source.id) - rank(target.id), region.reported.bytes)
+        let misfit = |stores: Vec<StoreId>| map.copysets().cover_misfit(&stores);
+        let suits_cover = misfit(region.voter_stores()) - misfit(region.voters_after(source.id, target.id));
+        (is_cool, leads(region) == passes_leader, suits_cover, rank(source.id) - rank(target.id), region.reported.bytes)
     })?;
     if leads(region) && !passes_leader && pass.config.replicas > 1 && !source.replicas.is_disjoint(&map.index().moving)
     {
@@ -144,6 +149,7 @@ fn why_no_move(pass: &SchedulerPass, full: &StoreView, empty: &StoreView) -> Str
             Some(MoveObstacle::Large) => "too large to reduce the difference".to_owned(),
             Some(MoveObstacle::Rejected(why)) => format!("without a target, as {why}"),
             Some(MoveObstacle::Crowds) => "constrained by location labels".to_owned(),
+            Some(MoveObstacle::LeavesCover) => "needed there for gathering leaders".to_owned(),
             Some(MoveObstacle::Unresponsive) | None => "that is hot and left to the hot scheduler".to_owned(),
         };
         *reasons.entry(reason).or_default() += 1;
@@ -165,6 +171,8 @@ enum MoveObstacle {
     Rejected(String),
     /// Its replicas would be closer together.
     Crowds,
+    /// Its leader could no longer gather, and the stores differ too little for that price.
+    LeavesCover,
 }
 
 fn move_obstacle(
@@ -182,6 +190,12 @@ fn move_obstacle(
     }
     if crowds(pass, region, source.id, target.id) {
         return Some(MoveObstacle::Crowds);
+    }
+    if leaves_cover(pass.map, region, &region.voters_after(source.id, target.id)) {
+        let halfway = (bytes / source.data_weight).midpoint(bytes / target.data_weight);
+        if source.bytes_score() - target.bytes_score() - halfway <= ImbalanceAllowance::new(pass).of(region) {
+            return Some(MoveObstacle::LeavesCover);
+        }
     }
     if !target.is_fresh() {
         return Some(MoveObstacle::Unresponsive);

@@ -3,23 +3,103 @@
 //! This can always wait, so it uses only stores that receive nothing else, and only while few operators are in progress. Labels, space and
 //! load come first: no region becomes more crowded, every target keeps its reserve, and hot regions stay where they are. Balance
 //! comes first beyond an [`ImbalanceAllowance`].
+//!
+//! While leaders gather, a region without a replica on the cover gets one, under the same conditions. That saves CPU at once, so it does not
+//! wait for other operators. `balance-replicas` then makes room, with regions that have two replicas there.
 
 use braid_proto::id::StoreId;
 
-use crate::map::{FREE_STORES_MAX, RegionView, StoreView, around};
+use crate::map::{FREE_STORES_MAX, RegionMap, RegionView, StoreView, around};
 use crate::plan::OperatorPlan;
-use crate::scheduler::{SchedulerPass, SchedulerProposal, first_ready};
-use crate::schedulers::load;
+use crate::scheduler::{PlanCandidate, SchedulerPass, SchedulerProposal, first_ready};
+use crate::schedulers::load::{self, gathering};
 use crate::select_store;
 
 /// Regions checked in one pass.
 const CHECKED_MAX: usize = 64;
+/// Stores whose leaders are checked for a replica on the cover in one pass.
+const STORES_MAX: usize = 16;
 /// Moves start while the operators in progress are fewer than one part in this many of the stores, and of their limit.
 const OPERATOR_PARTS: usize = 4;
 /// The imbalance that a team is worth beyond the tolerance, in sizes of the region. Moves between teams can leave that much.
 const PRICE_REGIONS: f64 = 4.0;
 
 pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
+    let shapes = pass.map.gathering.shapes_copysets && pass.map.held_label().is_none();
+    match shapes.then(|| onto_cover(pass).or_else(|| off_cover(pass))).flatten() {
+        Some(Ok(plan)) => SchedulerProposal::one(plan),
+        Some(Err(why)) => match into_team(pass) {
+            proposal if proposal.has_work() => proposal,
+            _ => SchedulerProposal::waits(format!("replicas have to move for gathering leaders; waiting: {why}")),
+        },
+        None => into_team(pass),
+    }
+}
+
+/// Whether a region whose leader gathers would lose its last replica on the cover by a move to `goal`.
+pub(crate) fn leaves_cover(map: &RegionMap, region: &RegionView, goal: &[StoreId]) -> bool {
+    let count = |stores: &[StoreId]| map.copysets().count_in_cover(stores);
+    gathering::gathers(map, region) && count(goal) == 0 && count(&region.voter_stores()) > 0
+}
+
+/// The move of a replica onto the cover, for a region whose leader cannot gather without it.
+fn onto_cover(pass: &SchedulerPass) -> PlanCandidate {
+    let (map, copysets) = (pass.map, pass.map.copysets());
+    let price = ImbalanceAllowance::new(pass);
+    let others: Vec<&StoreView> =
+        map.in_service().filter(|store| !store.leaders.is_empty() && !copysets.cover().contains(&store.id)).collect();
+    let (later, first) = others.split_at(pass.seed() as usize % others.len().max(1));
+    let led = first.iter().chain(later).take(STORES_MAX).flat_map(|store| pass.sample(&store.leaders));
+    let uncovered = led.filter(|region| {
+        region.goal.is_none() && gathering::gathers(map, region) && copysets.count_in_cover(&region.voter_stores()) == 0
+    });
+    let shifts = uncovered.take(CHECKED_MAX).filter_map(|region| nearest_on_cover(pass, region, price));
+    first_ready(shifts.map(|shift| shift.plan_when_idle(pass, "it has no replica where leaders gather".to_owned())))
+}
+
+/// The move of a region's second replica off the cover, while that is too full. `balance-replicas` cannot make room if such regions are all
+/// on the emptiest store already. A move to another store is enough if it leaves the balance as it is.
+fn off_cover(pass: &SchedulerPass) -> PlanCandidate {
+    let (map, copysets) = (pass.map, pass.map.copysets());
+    let by_fill = |a: &&StoreView, b: &&StoreView| a.bytes_score().total_cmp(&b.bytes_score());
+    let (inside, outside): (Vec<&StoreView>, Vec<&StoreView>) =
+        map.in_service().partition(|store| copysets.cover().contains(&store.id));
+    let (full, empty) = (inside.into_iter().max_by(by_fill)?, outside.iter().copied().min_by(by_fill)?);
+    let price = ImbalanceAllowance::new(pass);
+    if full.bytes_score() - empty.bytes_score() <= price.tolerated {
+        return None;
+    }
+    let doubled = pass
+        .sample(&full.replicas)
+        .filter(|region| region.goal.is_none() && copysets.count_in_cover(&region.voter_stores()) > 1);
+    let shifts = doubled.take(CHECKED_MAX).filter_map(|region| {
+        let targets =
+            outside.iter().filter(|to| !to.replicas.contains(&region.id()) && copysets.keeps(region, full.id, to.id));
+        let goals = targets.map(|to| region.voters_after(full.id, to.id));
+        cheapest(pass, region, price, goals).filter(|shift| shift.balance_gain() >= 0.0)
+    });
+    first_ready(shifts.map(|shift| shift.plan_when_idle(pass, "it has two replicas where leaders gather".to_owned())))
+}
+
+/// The move onto the cover with the fewest copies, within teams.
+fn nearest_on_cover<'a>(
+    pass: &SchedulerPass<'a>,
+    region: &'a RegionView,
+    price: ImbalanceAllowance,
+) -> Option<ReplicaMove<'a>> {
+    let (copysets, voters) = (pass.map.copysets(), region.voter_stores());
+    let single = |from: StoreId| {
+        let targets =
+            if copysets.exist() { successors(pass, region, from) } else { Vec::from_iter(copysets.cover().clone()) };
+        targets.into_iter().map(move |to| region.voters_after(from, to))
+    };
+    let is_covered = |goal: &Vec<StoreId>| copysets.count_in_cover(goal) > 0;
+    let teams = || voters.iter().flat_map(|store| copysets.of(*store)).cloned();
+    cheapest(pass, region, price, voters.iter().copied().flat_map(single).filter(is_covered))
+        .or_else(|| cheapest(pass, region, price, teams().filter(is_covered)))
+}
+
+fn into_team(pass: &SchedulerPass) -> SchedulerProposal {
     let (map, copysets) = (pass.map, pass.map.copysets());
     if !copysets.exist() {
         return SchedulerProposal::nothing(format!(
@@ -44,15 +124,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let strays = around(copysets.strays(), pass.seed()).take(CHECKED_MAX).filter_map(|id| map.region(id));
     let shifts =
         strays.filter(|region| !load::owns(map, pass.config, region)).filter_map(|region| nearest(pass, region, price));
-    let plans = shifts.map(|shift| {
-        let busy =
-            || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} is receiving a replica", to.title()));
-        let held = pass
-            .blocked_reason(shift.region)
-            .or_else(|| shift.region.unhealthy_reason(map, pass.config.replicas))
-            .or_else(busy);
-        held.map_or_else(|| shift.plan(pass, format!("its stores do not form a team ({outside})")), Err)
-    });
+    let plans = shifts.map(|shift| shift.plan_when_idle(pass, format!("its stores do not form a team ({outside})")));
     match first_ready(plans) {
         Some(Ok(plan)) => SchedulerProposal::one(plan),
         Some(Err(why)) => SchedulerProposal::waits(format!("{outside}; waiting: {why}")),
@@ -62,18 +134,25 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     }
 }
 
-/// The move into a team with the fewest copies. Of several, the one that is best for the balance.
+/// The move into a team with the fewest copies.
 fn nearest<'a>(pass: &SchedulerPass<'a>, region: &'a RegionView, price: ImbalanceAllowance) -> Option<ReplicaMove<'a>> {
     let (copysets, voters) = (pass.map.copysets(), region.voter_stores());
-    let best = |goals: Vec<Vec<StoreId>>| {
-        let shifts = goals.into_iter().filter_map(|goal| ReplicaMove::new(pass, region, goal));
-        let worth = shifts.filter(|shift| shift.balance_gain() >= -price.of(region));
-        worth.min_by(|a, b| a.to.len().cmp(&b.to.len()).then(b.balance_gain().total_cmp(&a.balance_gain())))
-    };
     let single =
         |from: StoreId| successors(pass, region, from).into_iter().map(move |to| region.voters_after(from, to));
-    best(voters.iter().copied().flat_map(single).collect())
-        .or_else(|| best(voters.iter().flat_map(|store| copysets.of(*store)).cloned().collect()))
+    cheapest(pass, region, price, voters.iter().copied().flat_map(single))
+        .or_else(|| cheapest(pass, region, price, voters.iter().flat_map(|store| copysets.of(*store)).cloned()))
+}
+
+/// The move to one of `goals` with the fewest copies. Of several, the one that is best for the balance.
+fn cheapest<'a>(
+    pass: &SchedulerPass<'a>,
+    region: &'a RegionView,
+    price: ImbalanceAllowance,
+    goals: impl Iterator<Item = Vec<StoreId>>,
+) -> Option<ReplicaMove<'a>> {
+    let shifts = goals.filter_map(|goal| ReplicaMove::new(pass, region, goal));
+    let worth = shifts.filter(|shift| shift.balance_gain() >= -price.of(region));
+    worth.min_by(|a, b| a.to.len().cmp(&b.to.len()).then(b.balance_gain().total_cmp(&a.balance_gain())))
 }
 
 /// The stores with which the region's other voters are all partners, if the one on `from` leaves.
@@ -84,8 +163,8 @@ pub(crate) fn successors(pass: &SchedulerPass, region: &RegionView, from: StoreI
     copysets.partners(*first).filter(|to| *to != from && copysets.count_non_partners(&staying, *to) == 0).collect()
 }
 
-/// How much imbalance it is worth that a region is in a team. A region enters a team if that costs no more, and leaves one only if that
-/// gains more. So neither move undoes the other.
+/// How much imbalance it is worth that a region is in a team, or on the cover. A region enters if that costs no more, and leaves only if
+/// that gains more. So neither move undoes the other.
 #[derive(Clone, Copy)]
 pub(crate) struct ImbalanceAllowance {
     tolerated: f64,
@@ -139,11 +218,25 @@ impl<'a> ReplicaMove<'a> {
         fill(&self.from, -half) - fill(&self.to, half)
     }
 
-    /// Its plan, or why that cannot start now. If the leader's replica moves, a store that gets one leads, unless it has its share.
+    /// Like [`Self::plan`], for a move that waits until its region is healthy and its targets receive nothing else.
+    fn plan_when_idle(&self, pass: &SchedulerPass, why: String) -> Result<OperatorPlan, String> {
+        let busy =
+            || self.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} is receiving a replica", to.title()));
+        let held = pass
+            .blocked_reason(self.region)
+            .or_else(|| self.region.unhealthy_reason(pass.map, pass.config.replicas))
+            .or_else(busy);
+        held.map_or_else(|| self.plan(pass, why), Err)
+    }
+
+    /// Its plan, or why that cannot start now. If the leader's replica moves, a store on which leaders gather leads. Otherwise a store that
+    /// gets a replica does, unless it has its share.
     pub fn plan(&self, pass: &SchedulerPass, why: String) -> Result<OperatorPlan, String> {
         let (map, mean) = (pass.map, select_store::mean_led(pass.map));
         let lacking = self.to.iter().filter(|to| to.may_lead() && to.leader_score() < mean).map(|to| to.id);
-        let successor = select_store::least_leader(map, lacking)
+        let on_cover = self.goal.iter().copied().filter(|id| map.gathering.stores.contains(id));
+        let successor = select_store::least_leader(map, on_cover)
+            .or_else(|| select_store::least_leader(map, lacking))
             .or_else(|| select_store::least_leader(map, self.goal.iter().copied()));
         let leader = successor.filter(|_| !self.goal.contains(&self.region.leader_store()));
         leader.and_then(|id| load::new_stores_first(pass, map.store(id)?)).map_or(Ok(()), Err)?;

@@ -72,7 +72,10 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
         return SchedulerProposal::nothing(why);
     }
     let (what, apart) = (if by_work { "load" } else { "leaders" }, cost.level(most) - cost.level(least));
-    let differ = differ(what, most, least, apart, cost.mean, cost.tolerance);
+    let mut differ = differ(what, most, least, apart, cost.mean, cost.tolerance);
+    if let Some(release) = gathering::describe_release(pass.map, pass.now_ms).filter(|_| !by_work) {
+        differ = format!("{release}; {differ}");
+    }
     let mut search = LoadMoveSearch { pass: *pass, cost, best: None, next: None, waits: None };
     let found = match by_work {
         true => split::too_large(pass).or_else(|| search.run(&stores)).or_else(|| split::to_even(pass, cost, &stores)),

@@ -60,7 +60,7 @@ fn a_saturated_spill_thread_spreads_load_only_if_replicas_can_move() {
         sim.planner.map_mut().set_colocated_with_leader(Some(StoreId(1)));
         (0..40).for_each(|_| sim.tick());
         let balance = sim.planner.map().balance;
-        assert_eq!((balance.spreads(), balance.copies, balance.gathers_on.is_none()), (spreads, spreads, spreads));
+        assert_eq!((balance.spreads(), balance.copies, sim.planner.gathering().is_none()), (spreads, spreads, spreads));
     }
 }
 

@@ -373,6 +373,8 @@ impl Sim {
                     reported.region.peer_on(store).filter(|peer| !peer.learner && self.is_live(store.0)).map(|p| p.id);
                 if let Some(peer) = peer {
                     self.change(id, |reported| reported.leader = PeerId(peer));
+                    let next = self.planner.on_order_response(&order, OrderResponse::Leads(store), self.now_ms);
+                    next.into_iter().for_each(|order| self.send(order));
                 }
             }
             OperatorStep::Split { at: SplitAt::Load, .. } if self.one_key_each => {

@@ -47,7 +47,7 @@ async fn log_moves(mut admin: AdminClient<SimChannel>) -> Result<(), Status> {
     done.retain(|operator| operator.state == "done");
     let regions = admin.region_list(RegionListRequest::default()).await?.into_inner().regions;
     let leading: BTreeSet<u64> = regions.iter().map(|region| region.leader_store).collect();
-    let gathering = done.iter().filter(|operator| operator.why.starts_with("leaders are colocated on"));
+    let gathering = done.iter().filter(|operator| operator.why.starts_with("leaders gather on"));
     if let Some(last) = gathering.map(|operator| operator.id).max() {
         let undoes =
             |operator: &OperatorState| operator.id > last && ["balance-leaders", "hot"].contains(&&*operator.by);

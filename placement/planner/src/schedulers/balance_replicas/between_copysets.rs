@@ -10,7 +10,7 @@ use braid_proto::id::StoreId;
 use super::{crowds, movable, move_obstacle};
 use crate::map::{RegionView, StoreView};
 use crate::scheduler::{PlanCandidate, SchedulerPass, first_ready};
-use crate::schedulers::copysets::{ImbalanceAllowance, ReplicaMove, successors};
+use crate::schedulers::copysets::{ImbalanceAllowance, ReplicaMove, leaves_cover, successors};
 
 /// A pass tries this many of the fullest and of the emptiest stores, and as many others: labels may keep the extremes from changing.
 const EXTREMES_MAX: usize = 6;
@@ -119,9 +119,11 @@ impl<'a> CopysetMoveSearch<'a> {
     }
 
     fn consider(&mut self, region: &'a RegionView, goal: Vec<StoreId>, source: &StoreView, target: &StoreView) {
+        let cover_price = leaves_cover(self.pass.map, region, &goal).then(|| ImbalanceAllowance::new(&self.pass));
         let Some(shift) = ReplicaMove::new(&self.pass, region, goal) else { return };
         let half = |store: &StoreView| region.weight_bytes() as f64 / store.data_weight / 2.0;
-        let fall = shift.balance_gain() - self.leaving.map_or(0.0, |price| price.of(region));
+        let fall =
+            shift.balance_gain() - self.leaving.iter().chain(&cover_price).map(|price| price.of(region)).sum::<f64>();
         // As in a small cluster, where the source must remain at least as full as the target.
         if fall >= half(source) + half(target) {
             let gain = fall / shift.to.len() as f64;

@@ -2,7 +2,7 @@
 //!
 //! | Region | What counts |
 //! |---|---|
-//! | Its leader gathers (`utilisation`) | Only that the store colocated with the sequencer leads it. Leaders that an administrator has placed stay |
+//! | Its leader gathers (`gathering`) | Only that a store of the cover leads it. Leaders that an administrator has placed stay |
 //! | The scheduler [`owns`] it | The sum of squares of the stores' work, and of their work as leaders |
 //! | Any other | The sum of squares of the stores' numbers of leaders. If that stays the same, the store colocated with the sequencer wins |
 //!
@@ -12,7 +12,7 @@
 use braid_proto::id::StoreId;
 use braid_proto::text::counted;
 
-use super::{owns, utilisation};
+use super::{gathering, owns, utilisation};
 use crate::map::{RegionView, ReportedLoad, StoreView};
 use crate::scheduler::{SchedulerKind, SchedulerPass};
 use crate::select_store;
@@ -63,7 +63,7 @@ impl GainRule {
     pub fn text(self, one: &LoadMove) -> String {
         let LoadMove { region, from, to, .. } = one;
         match self {
-            Self::Gather => gathering_text(to),
+            Self::Gather => format!("leaders gather on {}, which saves CPU and syncs (setting gather-ops)", to.title()),
             Self::Work => {
                 let ops = region.steady_load().ops;
                 format!("{ops} operations per second, and {} has more load than {}", from.title(), to.title())
@@ -78,13 +78,6 @@ impl GainRule {
             ),
         }
     }
-}
-
-pub(super) fn gathering_text(at: &StoreView) -> String {
-    let (store, busy) = (at.title(), at.pace.busy_percent);
-    format!(
-        "leaders are colocated on {store} with the placement leader, which uses {busy} % of its CPU (setting gather-ops)"
-    )
 }
 
 /// What a move gains; more is better.
@@ -142,8 +135,9 @@ impl<'a> LoadCostModel<'a> {
         stores
     }
 
-    pub fn gathering(&self) -> Option<&'a StoreView> {
-        self.pass.map.store(self.pass.map.balance.gathers_on?)
+    /// Whether leaders gather on a store.
+    pub fn gathers_on(&self, store: &StoreView) -> bool {
+        self.pass.map.gathering.stores.contains(&store.id)
     }
 
     /// Whether a store has so little work that giving it some is urgent.
@@ -157,22 +151,23 @@ impl<'a> LoadCostModel<'a> {
         let (load, is_owned) = (region.reported.load, owns(map, self.pass.config, region));
         let is_chosen = map.chosen_leaders.get(&region.id()) == Some(&from.id);
         let gain = |reason, amount| (reason, MoveGain { relieves: false, amount });
-        if let Some(at) = self.gathering() {
-            if is_chosen || from.id == at.id {
-                return None;
-            }
-            if utilisation::is_small(map) || load != ReportedLoad::default() {
-                let comes = to.id == at.id && f64::from(at.pace.busy_percent) < utilisation::GATHER_PERCENT;
-                return comes.then(|| gain(GainRule::Gather, load.ops as f64));
-            }
-            if to.id == at.id {
-                return None;
-            }
+        if map.gathering.is_on() && (is_chosen || self.gathers_on(from)) {
+            return None;
+        }
+        if gathering::gathers(map, region) {
+            let comes = self.gathers_on(to) && f64::from(to.leading_percent()) < map.gathering.calm_percent;
+            // The busiest region first, to the store with the fewest leaders.
+            return comes.then(|| gain(GainRule::Gather, load.ops as f64 + 1.0 / (2.0 + to.leader_score())));
+        }
+        if self.gathers_on(to) {
+            return None;
         }
         match (self.pass.kind == SchedulerKind::Hot, is_owned) {
             (true, true) => Some((GainRule::Work, self.by_work(one)?)),
             (false, false) if self.evens_leaders(from, to) => {
-                Some(gain(GainRule::Count, from.leader_score() - to.leader_score()))
+                // Of many regions only the busy ones have gathered, and only their transfers relieve the store.
+                let urgency = if map.gathering.is_releasing(self.pass.now_ms) { 1 + load.ops } else { 1 };
+                Some(gain(GainRule::Count, urgency as f64 * (from.leader_score() - to.leader_score())))
             }
             (false, false) if self.is_nearer(from, to) && !is_chosen => {
                 let fits = load.ops >= NEAR_OPS_MIN && to.planned.ops + load.ops <= from.planned.ops;
@@ -184,7 +179,7 @@ impl<'a> LoadCostModel<'a> {
 
     /// Whether `balance-leaders` could want any transfer between two stores.
     pub fn may_transfer(&self, from: &StoreView, to: &StoreView) -> bool {
-        let gathers = self.gathering().is_some_and(|at| at.id == to.id && at.id != from.id);
+        let gathers = self.gathers_on(to) && !self.gathers_on(from);
         gathers || self.evens_leaders(from, to) || self.is_nearer(from, to)
     }
 

@@ -1,12 +1,8 @@
-//! Which stores are near the limit of what they can bear, by their own measurements, and whether leaders gather or load is spread.
+//! Which stores are near the limit of what they can bear, by their own measurements, and whether load is spread.
 //!
 //! A store's *usage* is that of its busiest thread, region or connection, of its CPU quota, or of its disk. Usage is not proportional to
 //! load, because batches grow with the load. So it only says when to spread, and slowly corrects the share of a store that stays much
 //! busier than the others.
-//!
-//! Each store that leads has commit groups of its own, and each commit group costs every replica a sync. So if every store has every
-//! region, leaders gather beside the sequencer until a store is saturated. They return only when the load has long been so low that one
-//! store bears it.
 
 use braid_proto::slow_thresholds::{self, SATURATED_SYNC_MS};
 
@@ -15,7 +11,7 @@ use crate::store_condition::Utilisation;
 use crate::{PlannerConfig, select_store};
 
 /// How long the usage must be high before it counts: several measurements.
-const LASTS_MS: u64 = 5_000;
+pub(super) const LASTS_MS: u64 = 5_000;
 /// How long a store counts as strained afterwards. Splits and moves make its usage dip.
 const LINGERS_MS: u64 = 20_000;
 /// How long spreading and gathering go on after their load has ended, so that bursts do not move leaders back and forth.
@@ -26,13 +22,12 @@ const COPIES_LINGER_MS: u64 = 60_000;
 const CLEARLY: f64 = 20.0;
 /// If every store has every region, more regions make all writes dearer. That is worth it only at this usage, for this long, and if another
 /// store is this far below it, on a machine that is used less than the last figure: servers may share their cores.
-const SATURATED_PERCENT: f64 = slow_thresholds::SATURATED_PERCENT as f64;
+pub(super) const SATURATED_PERCENT: f64 = slow_thresholds::SATURATED_PERCENT as f64;
 const SATURATED_MS: u64 = 30_000;
 const SPARE_PERCENT: f64 = 50.0;
 const MACHINE_PERCENT_MAX: u32 = 70;
-pub(super) const GATHER_PERCENT: f64 = slow_thresholds::GATHER_PERCENT as f64;
-/// Most regions with which even idle leaders gather. All of them elect if the store fails, and follow placement's leader.
-const SMALL_REGIONS_MAX: usize = 256;
+/// If every store has every region, load is spread until one store could lead all of them at this usage.
+pub(super) const GATHER_PERCENT: f64 = 70.0;
 /// Ticks over which the lasting usage is smoothed.
 const LASTING_TICKS: f64 = 40.0;
 /// A store's strength changes only after this long without moves: compactions go on after a copy.
@@ -83,6 +78,7 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, now_ms: u64) {
     for store in map.stores_mut() {
         let mut strain = store.utilisation;
         strain.usage = strain.usage.midpoint(f64::from(usage(store, config, is_wide)));
+        strain.leading = strain.leading.midpoint(f64::from(store.leading_percent()));
         strain.lasting += (strain.usage - strain.lasting) / LASTING_TICKS;
         let is_loaded =
             store.is_up() && (store.work() >= work_min(config) || store.load().written >= config.hot_bytes_min);
@@ -119,25 +115,7 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, now_ms: u64) {
         balance.moved_ms = now_ms;
     }
     balance.mean_work = mean_work(map.in_service());
-    if all.ops >= config.gather_ops {
-        balance.loaded_until_ms = now_ms + MEMORY_MS;
-    }
-    let pays = config.gather_ops > 0 && (is_small(map) || now_ms < balance.loaded_until_ms);
-    let near =
-        map.colocated_with_leader().filter(|store| pays && !is_wide && !balance.spreads() && may_gather(map, store));
-    balance.gathers_on = near.map(|store| store.id);
     map.balance = balance;
-}
-
-/// Whether a store's CPU is known, it has most regions, and no administrator wants to spare it.
-fn may_gather(map: &RegionMap, store: &StoreView) -> bool {
-    let is_spared = map.leading().any(|other| other.weight > store.weight);
-    store.may_lead() && store.pace.busy_percent > 0 && 2 * store.replicas.len() > map.regions().len() && !is_spared
-}
-
-/// Whether all leaders gather if any do: transactions over regions are then cheap from the first one on.
-pub(super) fn is_small(map: &RegionMap) -> bool {
-    map.regions().len() <= SMALL_REGIONS_MAX
 }
 
 fn usage(store: &StoreView, config: &PlannerConfig, is_wide: bool) -> u32 {

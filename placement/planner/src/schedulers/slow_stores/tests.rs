@@ -13,6 +13,7 @@ const WELL: StorePace = StorePace {
     round_trip_ms: 1,
     busy_percent: 0,
     machine_percent: 0,
+    read_percent: 0,
     spill_percent: 0,
     wait_ms: 0,
     apply_lag_ms: 0,

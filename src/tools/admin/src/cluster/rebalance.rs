@@ -45,6 +45,9 @@ pub struct BalanceView {
     stays: Vec<String>,
     /// About how long the rest will take, if that is known.
     seconds_left: Option<u64>,
+    /// On which stores leaders are gathered, and why.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    gathering: String,
 }
 
 impl From<BalanceResponse> for BalanceView {
@@ -62,6 +65,7 @@ impl From<BalanceResponse> for BalanceView {
             waits_for: answer.waits_for,
             stays: answer.stays,
             seconds_left: Some(answer.seconds_left).filter(|seconds| *seconds > 0),
+            gathering: answer.gathering,
         }
     }
 }
@@ -212,6 +216,9 @@ impl CommandOutput for BalanceView {
             "done so far",
             format_args!("{done}, {} moved, under this placement leader", size(self.bytes_moved)),
         );
+        if !self.gathering.is_empty() {
+            sheet.add_field("leaders", &self.gathering);
+        }
         sheet.add_field_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
         if !self.stays.is_empty() {
             sheet.add_field_lines("left as it is", self.stays.iter().cloned(), "nothing");

@@ -1,0 +1,414 @@
+//! Leaders gather on few of many stores, with default settings. Clients offer a load, and the stores report what it costs them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::StorePace;
+
+use super::sim::{Sim, labels};
+use crate::schedulers::load::gathering::DAY_MS;
+use crate::schedulers::load::utilisation::MEMORY_MS;
+use crate::{OperatorPlan, PlannerConfig, ReportedLoad, SchedulerKind};
+
+const REGION_BYTES: u64 = 2 << 20;
+/// Requests per second that a store could serve as a leader.
+const STORE_CAPACITY: f64 = 20_000.0;
+/// A follower's cost of a put, relative to the leader's.
+const FOLLOWER_COST: f64 = 0.4;
+/// A share of the cluster's capacity that is far above `gather-ops`, and that few stores can lead.
+const MODERATE: f64 = 0.1;
+/// One that is below half of `gather-ops`.
+const LIGHT: f64 = 0.003;
+
+struct Cluster {
+    sim: Sim,
+    /// The offered load, as a share of the capacity with balanced leaders.
+    offered: f64,
+    /// The requests are gets, which cost followers nothing.
+    only_reads: bool,
+    /// Only every so many regions get requests.
+    busy_every: u64,
+    /// Changes what a store reports, given the number of regions that it leads.
+    distort: fn(usize, &mut StorePace),
+    /// The share of the offered load that was served in the last second.
+    served: f64,
+}
+
+impl Cluster {
+    /// Stores in so many zones, or without labels. Replicas are placed at random, apart from the zones, and then balanced.
+    fn new(seed: u64, stores: u64, zones: Option<u64>, regions: usize) -> Self {
+        let mut sim = Sim::new(PlannerConfig::default(), seed);
+        for id in 1..=stores {
+            let zone = zones.map(|zones| labels(&[("zone", format!("z{}", (id - 1) % zones))]));
+            sim.add_store(id, zone.unwrap_or_default(), 1.0);
+        }
+        sim.add_regions(regions, |sim, _| {
+            let (mut chosen, places) = (Vec::<u64>::new(), zones.unwrap_or(stores));
+            while chosen.len() < 3 {
+                let id = 1 + sim.dice.roll(stores as usize) as u64;
+                chosen.extend(chosen.iter().all(|other| other % places != id % places).then_some(id));
+            }
+            (chosen, REGION_BYTES, ReportedLoad::default())
+        });
+        sim.run_to_rest(2_000);
+        Self { sim, offered: 0.0, only_reads: false, busy_every: 1, distort: |_, _| {}, served: 1.0 }
+    }
+
+    /// Six stores without labels whose leaders have gathered on the first two.
+    fn gathered(seed: u64) -> Self {
+        let mut cluster = Self::new(seed, 6, None, 48);
+        cluster.run(MODERATE, 90);
+        assert_eq!(cluster.leading(), [1, 2]);
+        cluster
+    }
+
+    fn run(&mut self, offered: f64, seconds: u64) {
+        self.offered = offered;
+        (0..seconds).for_each(|_| self.second());
+    }
+
+    fn second(&mut self) {
+        let (sim, follower_cost) = (&mut self.sim, if self.only_reads { 0.0 } else { FOLLOWER_COST });
+        let busy: BTreeSet<RegionId> = sim.regions.keys().copied().filter(|id| id.0 % self.busy_every == 0).collect();
+        let mut costs: BTreeMap<u64, f64> = sim.planner.map().stores().map(|store| (store.id.0, 0.0)).collect();
+        let capacity = costs.len() as f64 * STORE_CAPACITY / (1.0 + 2.0 * follower_cost);
+        let ops = self.offered * capacity / busy.len() as f64;
+        for reported in busy.iter().map(|id| &sim.regions[id]) {
+            for peer in &reported.region.peers {
+                let cost = if peer.id == reported.leader.0 { 1.0 } else { follower_cost };
+                *costs.entry(peer.store_id).or_default() += cost * ops / STORE_CAPACITY;
+            }
+        }
+        self.served = 1.0 / costs.values().copied().fold(1.0, f64::max);
+        for (id, cost) in costs {
+            let (noise, store) = (0.9 + sim.dice.roll(21) as f64 / 100.0, sim.planner.map_mut().store_mut(StoreId(id)));
+            // Stores measure their CPU for two seconds at a time.
+            if sim.now_ms.is_multiple_of(2_000) {
+                let busy_percent = ((100.0 * noise * cost * self.served) as u32).clamp(1, 100);
+                store.pace = StorePace { busy_percent, ..StorePace::default() };
+                (self.distort)(store.leaders.len(), &mut store.pace);
+            }
+        }
+        let ops = (ops * self.served).round() as u64;
+        let load = ReportedLoad { ops, written: if self.only_reads { 0 } else { ops * 300 } };
+        for id in busy {
+            if sim.regions[&id].load != load {
+                sim.change(id, |reported| reported.load = load);
+            }
+        }
+        sim.tick();
+    }
+
+    /// The stores that lead a region.
+    fn leading(&self) -> Vec<u64> {
+        self.sim.planner.map().stores().filter(|store| !store.leaders.is_empty()).map(|store| store.id.0).collect()
+    }
+
+    #[track_caller]
+    fn assert_leaders_balanced(&self) {
+        let led: Vec<usize> = self.sim.planner.map().stores().map(|store| store.leaders.len()).collect();
+        let (least, most) = (*led.iter().min().unwrap(), *led.iter().max().unwrap());
+        assert!(most <= least + 2.max(least / 10), "{led:?}: {}", self.sim.status(SchedulerKind::Leaders));
+        assert_eq!(self.sim.planner.gathering(), None);
+    }
+
+    #[track_caller]
+    fn assert_data_balanced(&self) {
+        let held: Vec<usize> = self.sim.planner.map().stores().map(|store| store.replicas.len()).collect();
+        let (least, most) = (*held.iter().min().unwrap(), *held.iter().max().unwrap());
+        assert!(most <= least + 1.max(most / 20), "{held:?}: {}", self.sim.status(SchedulerKind::Replicas));
+    }
+
+    #[track_caller]
+    fn assert_nothing_moves(&mut self, offered: f64, seconds: u64) {
+        let before = self.sim.counts;
+        self.run(offered, seconds);
+        assert_eq!(self.sim.counts, before, "{}", self.sim.status(SchedulerKind::Leaders));
+    }
+
+    fn configure(&mut self, change: impl FnOnce(&mut PlannerConfig)) {
+        let mut config = self.sim.planner.config().clone();
+        change(&mut config);
+        self.sim.planner.configure(config).unwrap();
+    }
+
+    /// Runs through a day, with these loads for equal parts of it. Returns the number of transfers.
+    fn day(&mut self, loads: &[f64]) -> usize {
+        let before = self.sim.counts.transfers;
+        for offered in loads {
+            self.run(*offered, 40);
+            self.sim.now_ms += 24 * 3_600_000 / loads.len() as u64 - 80_000;
+            self.run(*offered, 40);
+        }
+        self.sim.counts.transfers - before
+    }
+}
+
+#[test]
+fn with_three_zones_leaders_gather_in_one_and_no_data_moves() {
+    for (stores, regions, zone) in [(6, 48, vec![1, 4]), (12, 480, vec![1, 4, 7, 10])] {
+        let mut cluster = Cluster::new(1, stores, Some(3), regions);
+        let copies = cluster.sim.counts.copies;
+        cluster.run(MODERATE, 40);
+        assert_eq!((cluster.leading(), cluster.sim.counts.copies), (zone, copies));
+        cluster.assert_nothing_moves(MODERATE, 30);
+    }
+}
+
+#[test]
+fn without_zones_replicas_move_until_a_third_of_the_stores_can_lead_and_data_stays_balanced() {
+    for (seed, stores, regions, seconds) in
+        [(1, 4, 24, 30), (2, 6, 48, 60), (3, 6, 48, 60), (4, 7, 70, 90), (5, 12, 480, 300)]
+    {
+        let mut cluster = Cluster::new(seed, stores, None, regions);
+        let copies = cluster.sim.counts.copies;
+        cluster.run(MODERATE, seconds);
+        assert_eq!(cluster.leading(), Vec::from_iter(1..=stores.div_ceil(3)), "{stores} stores");
+        cluster.run(MODERATE, 30);
+        cluster.assert_data_balanced();
+        cluster.assert_nothing_moves(MODERATE, 30);
+        assert!(cluster.sim.counts.copies - copies <= 2 * regions / 3, "{stores} stores: {:?}", cluster.sim.counts);
+    }
+}
+
+#[test]
+fn moves_onto_the_cover_keep_to_zones_and_teams() {
+    for (stores, zones) in [(10, Some(5)), (18, None)] {
+        let mut cluster = Cluster::new(1, stores, zones, 10 * stores as usize);
+        cluster.run(MODERATE, 240);
+        cluster.assert_nothing_moves(MODERATE, 30);
+        let map = cluster.sim.planner.map();
+        let gathered: usize = map.copysets().cover().iter().map(|id| map.store(*id).unwrap().leaders.len()).sum();
+        assert!(10 * gathered >= 9 * map.regions().len(), "{stores} stores: {gathered}");
+        assert_eq!((map.index().by_crowding.len(), map.copysets().strays().len()), (1, 0));
+    }
+}
+
+#[test]
+fn stores_that_join_leave_nearly_every_region_a_replica_on_the_cover() {
+    for (stores, regions) in [(6, 48), (12, 480)] {
+        let mut cluster = Cluster::new(1, 3, None, regions);
+        cluster.sim.add_stores(4..=stores);
+        cluster.sim.run_to_rest(2_000);
+        let copies = cluster.sim.counts.copies;
+        cluster.run(MODERATE, 50);
+        assert_eq!(cluster.leading(), Vec::from_iter(1..=stores / 3));
+        // A random layout needs a copy for every second region.
+        assert!(cluster.sim.counts.copies - copies <= regions / 10, "{:?}", cluster.sim.counts);
+    }
+}
+
+#[test]
+fn three_stores_without_a_placement_member_gather_under_load_only() {
+    let mut cluster = Cluster::new(1, 3, None, 24);
+    cluster.assert_nothing_moves(LIGHT, 60);
+    cluster.run(MODERATE, 20);
+    assert_eq!(cluster.leading(), [1]);
+}
+
+#[test]
+fn a_light_load_or_a_short_burst_leaves_leaders_balanced() {
+    let mut cluster = Cluster::new(1, 6, None, 48);
+    cluster.assert_nothing_moves(LIGHT, 120);
+    cluster.assert_nothing_moves(MODERATE, 8);
+    cluster.assert_nothing_moves(LIGHT, 120);
+    cluster.assert_leaders_balanced();
+}
+
+#[test]
+fn leaders_are_balanced_ten_minutes_after_the_load_or_as_soon_as_a_store_joins() {
+    let mut cluster = Cluster::gathered(1);
+    cluster.assert_nothing_moves(LIGHT, MEMORY_MS / 1_000 - 10);
+    cluster.run(LIGHT, 30);
+    cluster.assert_leaders_balanced();
+
+    cluster.run(MODERATE, 30);
+    cluster.run(LIGHT, 5);
+    assert_eq!(cluster.leading(), [1, 2]);
+    cluster.sim.add_stores(7..=7);
+    cluster.run(LIGHT, 90);
+    cluster.assert_leaders_balanced();
+    cluster.assert_data_balanced();
+}
+
+#[test]
+fn at_a_third_of_the_capacity_leaders_are_spread_whether_the_load_has_risen_or_fallen() {
+    for only_reads in [false, true] {
+        let mut cluster = Cluster { only_reads, ..Cluster::new(1, 6, None, 48) };
+        cluster.assert_nothing_moves(1.0 / 3.0, 120);
+        cluster.run(MODERATE, 90);
+        assert_eq!(cluster.leading(), [1, 2]);
+        cluster.run(1.0 / 3.0, 60);
+        cluster.assert_leaders_balanced();
+    }
+}
+
+#[test]
+fn a_load_that_jumps_to_the_capacity_is_served_within_15_seconds() {
+    // The last cluster has so many regions that only the busy ones gather.
+    for (stores, regions, only_reads, busy_every) in
+        [(6, 48, false, 1), (6, 48, true, 1), (12, 480, false, 1), (12, 480, true, 1), (6, 900, true, 3)]
+    {
+        let mut cluster = Cluster { only_reads, busy_every, ..Cluster::new(1, stores, Some(3), regions) };
+        cluster.run(MODERATE, 90);
+        assert!(cluster.sim.planner.gathering().is_some());
+        cluster.run(0.9, 1);
+        assert!(cluster.served < 0.7, "the gathered leaders can serve {:.2}", cluster.served);
+        cluster.run(0.9, 14);
+        assert!(cluster.served > 0.99, "{stores} stores and {regions} regions serve {:.2}", cluster.served);
+    }
+}
+
+#[test]
+fn reads_from_the_disk_or_a_congested_link_release_the_leaders_and_they_gather_only_once_more() {
+    let distortions: [fn(usize, &mut StorePace); 2] = [
+        |led, pace| pace.read_percent = if led > 16 { 100 } else { 0 },
+        |led, pace| pace.round_trip_ms = if led > 16 { 60 } else { 1 },
+    ];
+    for distort in distortions {
+        let mut cluster = Cluster { distort, ..Cluster::gathered(1) };
+        cluster.run(MODERATE, 15);
+        cluster.assert_leaders_balanced();
+        // The balanced stores show no sign of that limit.
+        cluster.run(MODERATE, MEMORY_MS / 1_000 + 60);
+        for _ in 0..4 {
+            cluster.sim.now_ms += DAY_MS / 2;
+            cluster.assert_nothing_moves(MODERATE, 30);
+        }
+        cluster.assert_leaders_balanced();
+    }
+}
+
+#[test]
+fn leaders_gather_again_after_occasional_scans_or_when_the_setting_is_reset() {
+    let mut cluster = Cluster::gathered(1);
+    let scan = |cluster: &mut Cluster| {
+        cluster.run(MODERATE, 240);
+        assert_eq!(cluster.leading(), [1, 2]);
+        cluster.distort = |_, pace| pace.read_percent = 100;
+        cluster.run(MODERATE, 12);
+        cluster.distort = |_, _| {};
+        cluster.run(MODERATE, 20);
+        cluster.assert_leaders_balanced();
+        assert!(cluster.sim.status(SchedulerKind::Leaders).starts_with("leaders do not gather for at least"));
+    };
+    scan(&mut cluster);
+    cluster.run(MODERATE, MEMORY_MS / 1_000);
+    scan(&mut cluster);
+    for _ in 0..2 {
+        cluster.sim.now_ms += DAY_MS / 2;
+        cluster.run(MODERATE, 5);
+    }
+    scan(&mut cluster);
+    cluster.configure(|config| config.gather_ops = 0);
+    cluster.run(MODERATE, 1);
+    cluster.configure(|config| config.gather_ops = 1_000);
+    cluster.run(MODERATE, 60);
+    assert_eq!(cluster.leading(), [1, 2]);
+}
+
+#[test]
+fn leaders_gather_in_the_zone_of_the_sequencer() {
+    let mut cluster = Cluster::new(1, 6, Some(3), 48);
+    cluster.sim.planner.map_mut().set_colocated_with_leader(Some(StoreId(5)));
+    cluster.run(MODERATE, 40);
+    assert_eq!(cluster.leading(), [2, 5]);
+}
+
+#[test]
+fn a_steady_load_of_any_height_comes_to_rest() {
+    for offered in [0.008, 0.015, 0.2, 0.24, 0.28, 0.32, 0.5] {
+        let mut cluster = Cluster::gathered(1);
+        cluster.run(offered, 120);
+        cluster.assert_nothing_moves(offered, 2 * MEMORY_MS / 1_000);
+    }
+}
+
+#[test]
+fn a_daily_cycle_moves_no_leaders_from_its_third_day_on() {
+    for (peak, leading) in [(MODERATE, 2), (0.5, 6)] {
+        let mut cluster = Cluster::new(1, 6, Some(3), 48);
+        let transfers = [0; 5].map(|_| cluster.day(&[LIGHT, MODERATE, peak, MODERATE]));
+        assert!(transfers[0] > 0 && transfers[2..] == [0; 3], "{transfers:?}");
+        assert_eq!(cluster.leading().len(), leading);
+        // When the cycle has ended, it is forgotten.
+        (0..2).for_each(|_| _ = cluster.day(&[LIGHT]));
+        cluster.assert_leaders_balanced();
+    }
+}
+
+#[test]
+fn a_new_placement_leader_leaves_the_leaders_gathered() {
+    let mut cluster = Cluster::gathered(1);
+    cluster.run(0.28, 30);
+    cluster.sim.change_leader();
+    cluster.assert_nothing_moves(0.28, 60);
+    assert_eq!(cluster.leading(), [1, 2]);
+}
+
+#[test]
+fn a_restart_of_a_leading_store_moves_no_data_and_no_other_leaders() {
+    let mut cluster = Cluster::gathered(1);
+    cluster.sim.kill(1);
+    cluster.assert_nothing_moves(MODERATE, 60);
+    let before = cluster.sim.counts;
+    cluster.sim.revive(1);
+    cluster.run(MODERATE, 10);
+    assert_eq!((cluster.leading(), cluster.sim.counts.copies), (vec![1, 2], before.copies));
+}
+
+#[test]
+fn leader_zones_and_evictions_choose_where_leaders_gather_and_move_no_data() {
+    let mut cluster = Cluster::new(1, 6, Some(3), 48);
+    let copies = cluster.sim.counts.copies;
+    cluster.run(MODERATE, 30);
+    cluster.configure(|config| config.leader_zones = vec!["z1".to_owned(), "z2".to_owned()]);
+    cluster.run(MODERATE, 20);
+    assert_eq!(cluster.leading(), [2, 5]);
+    cluster.sim.planner.map_mut().store_mut(StoreId(5)).evicts_leaders = true;
+    cluster.run(MODERATE, 20);
+    assert_eq!((cluster.leading(), cluster.sim.counts.copies), (vec![3, 6], copies));
+    cluster.assert_nothing_moves(MODERATE, 30);
+
+    let mut unlabelled = Cluster::gathered(1);
+    let copies = unlabelled.sim.counts.copies;
+    unlabelled.sim.planner.map_mut().store_mut(StoreId(1)).evicts_leaders = true;
+    unlabelled.run(MODERATE, 30);
+    assert!(!unlabelled.leading().contains(&1));
+    assert_eq!(unlabelled.sim.counts.copies, copies);
+    unlabelled.assert_nothing_moves(MODERATE, 30);
+}
+
+#[test]
+fn transfers_weights_and_the_setting_win_over_gathering() {
+    let mut cluster = Cluster::gathered(1);
+    let map = cluster.sim.planner.map();
+    let region = map.region(*map.store(StoreId(6)).unwrap().replicas.first().unwrap()).unwrap();
+    let plan = OperatorPlan::transfer(region, StoreId(6));
+    let (_, order) = cluster.sim.planner.start(plan, cluster.sim.now_ms).unwrap();
+    cluster.sim.at(10, order.unwrap());
+    cluster.run(MODERATE, 60);
+    assert_eq!(cluster.leading(), [1, 2, 6]);
+
+    cluster.configure(|config| config.gather_ops = 0);
+    cluster.run(MODERATE, 20);
+    cluster.assert_leaders_balanced();
+
+    let mut weighed = Cluster::gathered(1);
+    weighed.sim.add_store(6, BTreeMap::new(), 2.0);
+    weighed.run(MODERATE, 120);
+    let led = |id| weighed.sim.planner.map().store(StoreId(id)).unwrap().leaders.len();
+    assert!(led(6) >= 12 && led(1) <= 8, "{} and {}", led(6), led(1));
+}
+
+#[test]
+fn the_planner_says_where_leaders_are_gathered_and_why() {
+    let mut cluster = Cluster::gathered(1);
+    cluster.distort = |_, pace| pace.busy_percent = 20;
+    cluster.run(MODERATE, 20);
+    let text = "leaders are gathered on s1, s2, which saves CPU and syncs: at 6672 operations per second, the busiest of these stores is \
+                20 % utilised (setting gather-ops)";
+    assert_eq!(cluster.sim.planner.gathering().as_deref(), Some(text));
+    assert_eq!(cluster.sim.status(SchedulerKind::Leaders), text);
+    assert_eq!(cluster.sim.planner.load_left(cluster.sim.now_ms).moves, 0);
+}
