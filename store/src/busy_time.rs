@@ -39,8 +39,8 @@ impl ReadTime {
         found
     }
 
-    /// The time since the last call as a share of `window`, in per cent. At 100, one read was in progress on average: slow disks take little
-    /// more.
+    /// The time since the last call as a share of `window`, in per cent. At 100, one read was in progress on average: slow disks
+    /// allow little more.
     pub fn take_percent(&self, window: Duration) -> u32 {
         let micros = u128::from(self.0.swap(0, Ordering::Relaxed));
         (100 * micros / window.as_micros().max(1)).min(100) as u32

@@ -5,8 +5,8 @@
 //! the oldest stores, zone by zone, until they have one replica's share of the data. "Zone" stands for the widest location label by which
 //! stores differ.
 //!
-//! Where replicas would have to follow it, the cover depends only on labels, weights and ids. So a restart or a new placement leader moves no
-//! data.
+//! Where replicas would have to follow it, the cover depends only on labels, weights and ids. So a restart or a new placement leader
+//! moves no data.
 
 use std::collections::{BTreeMap, BTreeSet};
 

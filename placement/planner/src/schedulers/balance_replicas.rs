@@ -5,8 +5,8 @@
 //! these, regions that prefer it by the ring go first. Hot regions go last, and not at all while the hot scheduler copies replicas, so
 //! that the two do not move the same region back and forth. No replica moves to a slow store.
 //!
-//! Before the ring, it counts whether a move suits the cover (`map::cover`). While leaders gather, a region loses its last replica there only
-//! beyond an [`ImbalanceAllowance`].
+//! Before the ring, it counts whether a move suits the cover (`map::cover`). While leaders gather, a region loses its last replica there
+//! only beyond an [`ImbalanceAllowance`].
 //!
 //! A large cluster finds its moves in another way (`between_copysets`).
 

@@ -4,8 +4,8 @@
 //! load come first: no region becomes more crowded, every target keeps its reserve, and hot regions stay where they are. Balance
 //! comes first beyond an [`ImbalanceAllowance`].
 //!
-//! While leaders gather, a region without a replica on the cover gets one, under the same conditions. That saves CPU at once, so it does not
-//! wait for other operators. `balance-replicas` then makes room, with regions that have two replicas there.
+//! While leaders gather, a region without a replica on the cover gets one, under the same conditions. That saves CPU at once, so it
+//! does not wait for other operators. `balance-replicas` then makes room, with regions that have two replicas there.
 
 use braid_proto::id::StoreId;
 
