@@ -4,31 +4,38 @@
 //! Raft's connections are never idle, so such a store keeps its leaders. But other stores connect on demand, and could not deliver it the
 //! shares of transactions, whose keys would stay locked.
 //!
-//! So the store regularly makes a new connection to a *partner*, a store with which it shares a region, and has the partner call back on
-//! another new connection. One success passes the check, so a broken partner fails only its own. The check tests what others experience, and
-//! does not need to know the cause. The host's [stall detector](braid_host::liveness::stall_detector) draws the consequences.
+//! 1. The store regularly makes a new connection to a *partner*, a store with which it shares a region, and has the partner call back on
+//!    another new connection. One success passes the check. So the check tests what others experience, whatever the cause.
+//! 2. If that fails with all partners, they may be the broken ones. The store asks two *witnesses*, partners to which it keeps a connection
+//!    open, to connect to its other partners. The store is at fault only if a witness reaches most of them.
+//! 3. The host's [stall detector](braid_host::liveness::stall_detector) draws the consequences. A store that is not at fault stays fit, so
+//!    when all certificates expire together, no leader moves, and a store with a stalled disk still finds successors.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::pool::PoolPeer;
 use braid_host::Host;
 use braid_placement_client::PlacementClient;
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::StoreId;
 use braid_store_client::RegionClient;
+use braid_store_client::stores::CheckedOver;
 use braid_store_client::stores::connection::StoreStreamError;
+use braid_world::backoff::Backoff;
 use braid_world::clocks::MonotonicTime;
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// The pause between two checks. Each check that passes costs two handshakes.
+/// The pause after a check that has passed. Each such check costs two handshakes.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// The pause after a failed check. Two of these exceed [`INTERVAL`]: when all stores fail at once, all are unsure before the first is unfit,
-/// and no leader moves.
-const INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(2);
-const _: () = assert!(2 * INTERVAL_AFTER_FAILURE.as_millis() > INTERVAL.as_millis());
+/// The pauses after checks that have failed in a row.
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 8_000);
+/// How many partners serve as witnesses. One of them may be broken too.
+const WITNESSES: usize = 2;
+/// With waits for a CPU of this many milliseconds, the steps of a handshake together can exceed its time limit.
+const CPU_WAIT_MS_MAX: u32 = 100;
 
 pub struct ConnectionCheck {
     pub store_id: StoreId,
@@ -48,59 +55,84 @@ impl ConnectionCheck {
     }
 
     async fn repeat(&self) {
-        let (mut has_passed, mut last_partner) = (true, None);
+        let (mut pause, mut backoff) = (INTERVAL, BACKOFF);
+        let mut witness_connections: Vec<PoolPeer> = Vec::new();
         loop {
-            sleep(if has_passed { INTERVAL } else { INTERVAL_AFTER_FAILURE }).await;
-            let result = self.check(last_partner.take()).await;
-            let stall_detector = self.host.stall_detector();
-            let was_failing = stall_detector.new_connections_fail();
-            has_passed = result.is_ok();
-            stall_detector.record_connection_check(has_passed);
-            match result {
-                Ok(partner) => {
-                    last_partner = partner;
-                    if was_failing {
-                        tracing::info!("new connections between this store and others work again");
-                    }
+            sleep(pause).await;
+            let partners = self.partners();
+            // A store that is already broken could no longer make these connections.
+            let addresses = partners.iter().take(WITNESSES).filter_map(|witness| self.cluster.remote_address(*witness));
+            let held: Vec<PoolPeer> = addresses.map(|address| PoolPeer::at(&address)).collect();
+            held.iter().skip(witness_connections.len()).for_each(PoolPeer::probe_now);
+            witness_connections = held;
+            let fault = match self.check(&partners).await {
+                Ok(()) => {
+                    (pause, backoff) = (INTERVAL, BACKOFF);
+                    None
                 }
-                Err((partner, why)) if !was_failing && stall_detector.new_connections_fail() => tracing::warn!(
-                    %partner,
-                    %why,
-                    "new connections between this store and others fail; transferring leadership where possible: check its peer \
-                     certificate, its CA file, its address and its firewall"
-                ),
-                Err(_) => {}
-            }
+                Err(why) => {
+                    pause = backoff.advance();
+                    self.is_at_fault(&partners).await.then_some(why)
+                }
+            };
+            self.record(fault);
         }
     }
 
-    /// Returns a partner with which new connections work in both directions; `None`: there is no partner to test with. Tries `preferred`
-    /// first, and then all others in parallel.
-    async fn check(&self, preferred: Option<StoreId>) -> Result<Option<StoreId>, (StoreId, StoreStreamError)> {
-        let partners = self.partners();
-        // The first check spreads the stores over their partners.
-        let spread = (self.store_id.0 as usize).checked_rem(partners.len()).map(|index| partners[index]);
-        let Some(first) = preferred.filter(|store| partners.contains(store)).or(spread) else { return Ok(None) };
-        let Err(why) = self.cluster.check_connection(first, Some(self.store_id)).await else { return Ok(Some(first)) };
-        let mut others = FuturesUnordered::new();
-        for partner in partners.into_iter().filter(|partner| *partner != first) {
-            others.push(async move { (partner, self.cluster.check_connection(partner, Some(self.store_id)).await) });
-        }
-        while let Some((partner, result)) = others.next().await {
-            if result.is_ok() {
-                return Ok(Some(partner));
-            }
-        }
-        Err((first, why))
+    /// Passes if new connections work in both directions with one of `partners`, or if there are none. Returns the error with the first.
+    async fn check(&self, partners: &[StoreId]) -> Result<(), StoreStreamError> {
+        let check = |partner| self.cluster.check_connection(partner, CheckedOver::NewConnection, Some(self.store_id));
+        let Some((first, others)) = partners.split_first() else { return Ok(()) };
+        let Err(why) = check(*first).await else { return Ok(()) };
+        if join_all(others.iter().copied().map(check)).await.iter().any(Result::is_ok) { Ok(()) } else { Err(why) }
     }
 
-    /// The stores in other processes that respond on raft's open connections. An outage of the others is not this store's fault.
+    /// Whether a witness can make new connections to most of the other `partners`, with none of which this store could.
+    async fn is_at_fault(&self, partners: &[StoreId]) -> bool {
+        // A store that lacks CPU misses the time limits. Its leaders would only overload the next one.
+        if self.host.pace().cpu_wait_ms() >= CPU_WAIT_MS_MAX {
+            return false;
+        }
+        for &witness in partners.iter().take(WITNESSES) {
+            let mut calls = Vec::new();
+            for &other in partners.iter().filter(|other| **other != witness) {
+                calls.push(self.cluster.check_connection(witness, CheckedOver::SharedConnection, Some(other)));
+            }
+            let results = join_all(calls).await;
+            if 2 * results.iter().filter(|result| result.is_ok()).count() > results.len() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Tells the stall detector whether this store is at fault, and logs when that changes its fitness.
+    fn record(&self, fault: Option<StoreStreamError>) {
+        let stall_detector = self.host.stall_detector();
+        let was_failing = stall_detector.new_connections_fail();
+        stall_detector.record_connection_check(fault.is_none());
+        match fault {
+            Some(why) if !was_failing && stall_detector.new_connections_fail() => tracing::warn!(
+                %why,
+                "new connections between this store and others fail; transferring leadership where possible: check its peer \
+                 certificate, its CA file, its address and its firewall"
+            ),
+            None if was_failing => tracing::info!("this store's new connections no longer keep it from leading"),
+            _ => {}
+        }
+    }
+
+    /// The stores in other processes that respond on raft's open connections. Those with the next higher ids come first, so that the stores
+    /// of a cluster have different first partners.
     fn partners(&self) -> Vec<StoreId> {
         if !self.placement.cluster_version().allows(Gate::Since0_7) {
             return Vec::new();
         }
         let statuses = self.host.support().statuses(MonotonicTime::monotonic());
         let responding = statuses.into_iter().filter(|status| status.held.is_some()).map(|status| StoreId(status.host));
-        responding.filter(|store| self.cluster.is_remote(*store)).collect()
+        let mut partners: Vec<StoreId> =
+            responding.filter(|store| self.cluster.remote_address(*store).is_some()).collect();
+        partners.sort_by_key(|partner| partner.0.wrapping_sub(self.store_id.0));
+        partners
     }
 }

@@ -17,15 +17,16 @@ use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
-    Busy, ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, DecideRequest,
-    GrantLeaseRequest, LeaseRange, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Refusal,
-    RegionEpoch, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, SplitRegionRequest,
-    SplitRegionResponse, TransferLeaderRequest, TransferLeaderResponse, WatchFeed, WatchOrder, region_request,
-    region_response,
+    Busy, ChangePeersRequest, ChangePeersResponse, CheckConnectionRequest, CheckConnectionResponse,
+    CreateRegionsRequest, CreateRegionsResponse, DecideRequest, GrantLeaseRequest, LeaseRange, LockRequest,
+    MergeRegionRequest, MergeRegionResponse, NotLeader, Refusal, RegionEpoch, RegionRequest, RegionResponse,
+    RequestFrame, ResponseFrame, Saturation, SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest,
+    TransferLeaderResponse, WatchFeed, WatchOrder, region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
 use braid_store_client::operation::rule;
+use braid_store_client::stores::CheckedOver;
 use braid_store_client::stores::connection::drained;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::eval::EvalRequest;
@@ -642,6 +643,20 @@ impl RegionStore for RegionStoreService {
             return Ok(Response::new(CreateRegionsResponse { failed }));
         }
         Ok(Response::new(self.orders.create(request.regions).await))
+    }
+
+    async fn check_connection(
+        &self,
+        request: tonic::Request<CheckConnectionRequest>,
+    ) -> Result<Response<CheckConnectionResponse>, Status> {
+        let caller = StoreId(request.into_inner().call_back_store_id);
+        if caller.0 != 0 {
+            let cluster = Arc::clone(&self.regions.context().cluster);
+            let failed =
+                |why| Status::unavailable(format!("store {} cannot connect back to {caller}: {why}", self.store_id));
+            cluster.check_connection(caller, CheckedOver::NewConnection, None).await.map_err(failed)?;
+        }
+        Ok(Response::new(CheckConnectionResponse {}))
     }
 }
 

@@ -47,7 +47,7 @@ use crate::retry::{self, RetryClass, RetryDecision, RouteUpdate};
 use crate::route_table::{PROBE_INTERVAL, Route};
 use crate::router::{RouteError, Router};
 use crate::stores::connection::StoreStreamError;
-use crate::stores::{ConnectionPolicy, PendingStoreResponse, StoreClients};
+use crate::stores::{CheckedOver, ConnectionPolicy, PendingStoreResponse, StoreClients};
 use crate::trace::{self, RequestPhase};
 
 mod hedge;
@@ -464,17 +464,22 @@ impl RegionClient {
         self.stores.keep_connected();
     }
 
-    /// Whether `store` runs in another process, whose address is known.
-    pub fn is_remote(&self, store: StoreId) -> bool {
-        !self.stores.is_local(store) && self.stores.address(store).is_some()
+    /// The address of `store`, if that is known and the store runs in another process.
+    pub fn remote_address(&self, store: StoreId) -> Option<String> {
+        self.stores.address(store).filter(|_| !self.stores.is_local(store))
     }
 
     /// See [`StoreClients::check_connection`].
     ///
     /// # Errors
     /// One of the connections or calls fails, or takes too long.
-    pub async fn check_connection(&self, store: StoreId, call_back: Option<StoreId>) -> Result<(), StoreStreamError> {
-        Box::pin(self.stores.check_connection(store, call_back)).await
+    pub async fn check_connection(
+        &self,
+        store: StoreId,
+        over: CheckedOver,
+        call_back: Option<StoreId>,
+    ) -> Result<(), StoreStreamError> {
+        Box::pin(self.stores.check_connection(store, over, call_back)).await
     }
 
     /// Learns addresses of stores that do not come with placement's routes.

@@ -45,6 +45,14 @@ pub enum ConnectionPolicy {
     WarmUpTo { stores: usize },
 }
 
+/// The connection on which [`StoreClients::check_connection`] calls a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckedOver {
+    NewConnection,
+    /// The pool's connection for calls, which stays open while a [`PoolPeer`] is held.
+    SharedConnection,
+}
+
 /// Every store that this process can reach.
 pub struct StoreClients {
     cluster_id: ClusterId,
@@ -147,13 +155,22 @@ impl StoreClients {
             .for_each(|(_, remote)| remote.keep_connected());
     }
 
-    /// Calls `store` on a new connection. With `call_back`, that store must in turn call the named store on a new connection.
+    /// Makes the check call to `store`. With `call_back`, that store must in turn call the named store on a new connection.
     ///
     /// # Errors
     /// One of the connections or calls fails, or takes too long.
-    pub async fn check_connection(&self, store: StoreId, call_back: Option<StoreId>) -> Result<(), StoreStreamError> {
-        let address = self.address(store).ok_or(StoreStreamError::Unknown)?;
-        let channel = PoolPeer::at(&address).connect().await?.to(Callee::Store(self.cluster_id, store));
+    pub async fn check_connection(
+        &self,
+        store: StoreId,
+        over: CheckedOver,
+        call_back: Option<StoreId>,
+    ) -> Result<(), StoreStreamError> {
+        let peer = PoolPeer::at(&self.address(store).ok_or(StoreStreamError::Unknown)?);
+        let channel = match over {
+            CheckedOver::NewConnection => peer.connect().await?,
+            CheckedOver::SharedConnection => peer.link(),
+        };
+        let channel = channel.to(Callee::Store(self.cluster_id, store));
         let mut client = RegionStoreClient::new(self.relays.generations.sign(channel));
         let request = CheckConnectionRequest { call_back_store_id: call_back.map_or(0, |store| store.0) };
         // A call back adds a connection and a call.

@@ -99,7 +99,7 @@ impl StallDetector {
         }
     }
 
-    /// Records whether this host could make a new connection to another one, and accept one from there.
+    /// Records a check of new connections. It fails if this host cannot make or accept them, although other hosts can.
     pub fn record_connection_check(&self, has_passed: bool) {
         let failed = &mut self.0.lock().failed_connection_checks;
         *failed = if has_passed { 0 } else { failed.saturating_add(1) };
