@@ -6,7 +6,7 @@
 //!
 //! A transaction may write contended keys in several regions. If one key is far hotter than the others, its region is the last agent, and
 //! the others are locked. Otherwise the keys are *ordered*: all their transactions wait in key order. Mixing both ways causes deadlocks, so
-//! keys stay ordered for as long as lock requests wait for them, whatever their counts do meanwhile.
+//! keys stay ordered for as long as lock requests wait for them, unless their counts move very far apart.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -29,6 +29,8 @@ const REPEATED: u32 = 2;
 const HOT: u32 = 4;
 /// Compare-and-swaps of a key are racing after this many losses. Each win halves the count, so occasional failures never get there.
 const RACING: u32 = 4;
+/// Keys do not stay ordered if the hottest one has over this many times the conflicts of another. They become ordered at a ratio of two.
+const ORDERED_RATIO_MAX: u32 = 32;
 /// The value of a flag that lasts for one or two half-lives.
 const RECENT: u32 = 2;
 /// The most keys of one transaction whose conflicts are counted.
@@ -146,7 +148,7 @@ impl ConflictTable {
     /// the cause is probably a deadlock with transactions that wait in key order, so those keys become ordered.
     pub fn record_repeated_abort(&self, parts: &[RegionLockSpec], agent: usize) {
         let mut state = self.lock();
-        let is_contended = |index: &usize| *index != agent && state.written(&parts[*index]).count > 0;
+        let is_contended = |index: &usize| *index != agent && state.written(&parts[*index]).lock_conflicts > 0;
         let contended: Vec<usize> = (0..parts.len()).filter(is_contended).collect();
         if !contended.is_empty() {
             contended.into_iter().chain([agent]).for_each(|index| state.set_ordered(&parts[index]));
@@ -279,7 +281,10 @@ impl ConflictState {
         if ordered.len() < 2 {
             return Vec::new();
         }
-        if has_rival || ordered.iter().any(|index| written[*index].lock_conflicts > 0) {
+        let has_queue = ordered.iter().any(|index| written[*index].lock_conflicts > 0);
+        // Otherwise a burst on a key that is usually cold would have its transactions lock the hot key for good.
+        let is_warm = |index: &usize| written[*index].count >= hot.count / ORDERED_RATIO_MAX;
+        if has_rival || (has_queue && ordered.iter().all(is_warm)) {
             ordered.iter().for_each(|index| self.set_ordered(&parts[*index]));
         }
         ordered

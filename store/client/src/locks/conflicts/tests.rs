@@ -102,13 +102,13 @@ async fn two_hot_regions_are_taken_in_key_order_and_with_a_third_part_all_are_lo
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_stay_ordered_while_lock_requests_wait_whatever_their_counts() {
+async fn keys_stay_ordered_while_lock_requests_wait_although_their_counts_move_apart() {
     let (table, create) = (ConflictTable::default(), ["counter", "dir", "inode"].map(|key| part(&[key])));
     overlap(&table, "counter", 16);
     overlap(&table, "dir", 12);
     for _ in 0..10 {
         assert_eq!(table.choose(&create), None);
-        overlap(&table, "counter", 64);
+        overlap(&table, "counter", 32);
         table.record_wait(&create[0].ranges);
         tokio::time::advance(HALF_LIFE).await;
     }
@@ -119,10 +119,25 @@ async fn keys_stay_ordered_while_lock_requests_wait_whatever_their_counts() {
     );
     for _ in 0..3 {
         table.choose(&create);
-        overlap(&table, "counter", 64);
+        overlap(&table, "counter", 32);
         tokio::time::advance(HALF_LIFE).await;
     }
     assert_eq!(agent(&table, &create), 0, "no request has waited for a while");
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_on_a_cold_key_does_not_keep_it_ordered_beside_a_far_hotter_one() {
+    let (table, create) = (ConflictTable::default(), ["counter", "dir", "inode"].map(|key| part(&[key])));
+    overlap(&table, "counter", 16);
+    overlap(&table, "dir", 12);
+    assert_eq!(table.choose(&create), None);
+    for _ in 0..2 {
+        overlap(&table, "counter", 1_000);
+        table.record_wait(&create[0].ranges);
+        assert_eq!(table.choose(&create), None);
+        tokio::time::advance(HALF_LIFE).await;
+    }
+    assert_eq!(agent(&table, &create), 0);
 }
 
 #[tokio::test(start_paused = true)]
