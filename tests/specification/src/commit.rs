@@ -24,7 +24,10 @@
 //!
 //! - Several writes in flight in one region. A lock waits for the write before it, so the overlay (O4 to O6) is absent, and with it the
 //!   clause of M3 that an unlogged lock exposes no write in flight.
-//! - A second attempt, which is a new transaction. A coordinator that gives up releases nothing: its locks end as if it had died.
+//! - A second attempt, which is a new transaction. After a rejected decision, a coordinator's locks end here as if it had died.
+//! - A third region, and with it a transaction that releases one lock and takes it again.
+//! - The contended path, which locks the primary before the others and so needs no known leader.
+//! - A primary that forgets which transactions it has declared over, and splits that move a record.
 //! - Shared locks, ranges (M8, M9), and the order and fairness of queues. So the clauses of M10 about these are absent.
 
 use stateright::{Model, Property};
@@ -86,6 +89,8 @@ pub enum Clause {
     LogParticipantLock,
     /// M4: a participant does not end a lock by itself.
     OnlyPrimaryAborts,
+    /// M4: a coordinator releases a participant's lock only if it has sent no decision.
+    NoReleaseInDoubt,
     /// M5: a decision names the tokens of its locks.
     Tokens,
     /// M6: a new leader continues to deliver its predecessor's decisions.
@@ -117,14 +122,16 @@ pub enum Clause {
 /// Transactions are named by their index in [`Commit::txns`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// The coordinator learns the primary's term (M10, `Pipeline::leader_token`), and requests its locks (`TxnLocks::take`).
+    /// The coordinator learns the primary's term (M10, `Pipeline::leader_token`), and requests its locks (`LockAcquisition::round`).
     Begin(usize),
     /// A region grants a lock, and responds with its key's value (M2, M3, `Evaluator::lock`).
     Lock { txn: usize, region: usize },
     /// The primary's lock, which was granted from memory, reaches the log (M3).
     LogLock(usize),
-    /// The coordinator meets a lock on the lower key while it holds the higher one (`store/client/src/locks/acquire.rs`).
+    /// The coordinator meets a lock on the lower key while it holds the higher one (`LockAcquisition::release_beyond`).
     Yield(usize),
+    /// The coordinator gives up, for example at its deadline, and releases its locks (M4, `TxnLocks::release`).
+    Release(usize),
     /// The primary accepts or rejects the decision, and asks the sequencer (M4, `Evaluator::decide`; M10, `Evaluator::decide_as_last_agent`).
     Decide(usize),
     /// The sequencer assigns the number of a region's write in flight, or a bound if nothing changes (N1, `Pipeline::on_revisions`).
@@ -289,6 +296,15 @@ impl Commit {
                 let holds_higher = state.regions[1].lock?.txn == txn && state.regions[0].lock?.txn != txn;
                 require(self.has(Clause::WaitInKeyOrder) && holds_higher && self.awaits_lock(state, txn, 0))?;
                 state.txns[txn].phase = Phase::Failed;
+            }
+            Action::Release(txn) => {
+                require(state.txns[txn].phase == Phase::Locking)?;
+                if self.awaits_decision(state, txn) {
+                    require(!self.has(Clause::NoReleaseInDoubt))?;
+                } else {
+                    state.txns[txn].phase = Phase::Failed;
+                }
+                state.regions.iter_mut().for_each(|region| _ = region.lock.take_if(|lock| lock.txn == txn));
             }
             Action::Decide(txn) => self.decide(state, txn)?,
             Action::AssignRevision(region) => {
@@ -524,7 +540,7 @@ impl Commit {
             })
     }
 
-    /// Whether nothing has to happen any more. Faults need not happen, and neither need the steps of clients or of a silent coordinator.
+    /// Whether nothing has to happen any more. Faults need not happen, nor a deadline, nor the steps of clients or of a silent coordinator.
     ///
     /// No action undoes another, so every run reaches such a state, and a property of these states holds "in the end".
     fn has_ended(&self, state: &State) -> bool {
@@ -532,7 +548,7 @@ impl Commit {
             Action::Lock { txn, .. } | Action::Yield(txn) | Action::Decide(txn) | Action::AbortWaiting(txn) => {
                 !state.txns[txn].is_silent
             }
-            Action::Begin(_) | Action::TakeBound => false,
+            Action::Begin(_) | Action::Release(_) | Action::TakeBound => false,
             action => !action.is_fault(),
         };
         !self.all_actions().filter(is_certain).any(|action| self.next_state(state, action).is_some())
@@ -542,7 +558,7 @@ impl Commit {
         use Action::*;
         let of_txn = |txn| {
             let locks = REGIONS.into_iter().flat_map(move |region| [Lock { txn, region }, LockAgain { txn, region }]);
-            [Begin, Yield, Decide, Deliver, CleanUp, AbortWaiting, Silence]
+            [Begin, Yield, Release, Decide, Deliver, CleanUp, AbortWaiting, Silence]
                 .map(|action| action(txn))
                 .into_iter()
                 .chain(locks)

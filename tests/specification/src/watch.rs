@@ -2,9 +2,9 @@
 //!
 //! One watch covers three keys. Region 0 has keys 0 and 1, and region 1 has key 2. A split moves key 1 to the new region 2.
 //!
-//! The proxy *subscribes* at each region's leader, which sends events and *frontiers* over an ordered stream. A frontier promises that all
-//! events up to its revision have been sent. The proxy keeps the highest frontier for each key. The lowest of those is the watch's frontier,
-//! up to which the proxy releases events to its client in the order of their revisions.
+//! The proxy begins a *follow* at each region's leader, which sends events and *frontiers* over an ordered stream. A frontier promises that
+//! all events up to its revision have been sent. The proxy keeps the highest frontier for each key. The lowest of those is the watch's
+//! frontier, up to which the proxy releases events to its client in the order of their revisions.
 //!
 //! ```text
 //!  Lock ─► Request ─► Assign ─► Receive ─► Apply ─► Deliver      a write; only a transaction over two regions locks and delivers
@@ -62,15 +62,15 @@ pub enum Clause {
     Confirm,
     /// F1: a frontier is queued after the events that it covers.
     FrontierAfterEvents,
-    /// F1: after a split, a region promises nothing until its subscriptions have ended.
+    /// F1: after a split, a region promises nothing until its follows have ended.
     HoldForSplit,
     /// O2: a new leader promises nothing before it has applied its predecessor's entries.
     ApplyLogFirst,
     /// S3: a lock goes to the half that has its key.
     MoveLocks,
-    /// F3: a key without a subscription keeps its frontier, and delays the watch.
+    /// F3: a key without a follow keeps its frontier, and delays the watch.
     WaitForEveryKey,
-    /// F4: a subscription continues from the frontier, not from the last event.
+    /// F4: a follow continues from the frontier, not from the last event.
     ResumeAtFrontier,
     /// R6: the proxy ignores a frontier below one that it has.
     KeepHighest,
@@ -91,20 +91,20 @@ pub enum Action {
     Apply(usize),
     /// The share is applied in the region of the lock, and its event is queued (M6, `Evaluator::commit`).
     Deliver(usize),
-    /// The proxy subscribes at a region's current leader, which first sends past events (F4, `store/src/watch/catch_up.rs`).
-    Subscribe(usize),
+    /// The proxy begins a follow at a region's current leader, which first sends past events (F4, `store/src/watch/catch_up.rs`).
+    BeginFollow(usize),
     /// What F1 forbids: a store looks at a region's holds, and samples what it has heard only for the next `Flush`.
     LookEarly(usize),
     /// A store that has heard this revision queues a frontier (F1, `Pipeline::frontiers`, `store/src/watch/advance_frontier.rs`).
     Flush { region: usize, heard: u8 },
     /// The proxy takes the next message of a region's stream (F3, R6, `proxy/src/watch/merge/store_news.rs`).
     Take(usize),
-    /// A region gets a new leader, whose log may have the proposed entries (O1, O2). The old one keeps its subscription, and does not know.
+    /// A region gets a new leader, whose log may have the proposed entries (O1, O2). The old one keeps its follow, and does not know.
     ChangeLeader { region: usize, keeps_entries: bool },
     /// Region 0 is split while it has no write in flight (S1, S3, `Pipeline::drop_split_off_locks`).
     Split,
-    /// The proxy's subscription ends after a split, or the proxy leaves a leader that has been replaced. Queued messages are lost.
-    Unsubscribe(usize),
+    /// The proxy's follow ends after a split, or the proxy leaves a leader that has been replaced. Queued messages are lost.
+    EndFollow(usize),
 }
 
 #[derive(Clone, Debug, Default, Hash, PartialEq, Eq)]
@@ -112,7 +112,7 @@ pub struct State {
     counter: u8,
     writes: Vec<Write>,
     /// By region.
-    subscriptions: [Option<Subscription>; 3],
+    follows: [Option<Follow>; 3],
     is_split: bool,
     leader_changes: u8,
     /// At the proxy, by key: the highest frontier, and one bit for the revision of each event.
@@ -148,7 +148,7 @@ enum Stage {
 }
 
 #[derive(Clone, Debug, Default, Hash, PartialEq, Eq)]
-struct Subscription {
+struct Follow {
     /// Whether it covers each key.
     keys: [bool; 3],
     stream: Vec<Message>,
@@ -183,14 +183,14 @@ impl State {
         KEYS.map(|key| self.region_of(key) == region)
     }
 
-    fn is_subscribed(&self, key: usize) -> bool {
-        self.subscriptions.iter().flatten().any(|subscription| subscription.keys[key])
+    fn is_followed(&self, key: usize) -> bool {
+        self.follows.iter().flatten().any(|follow| follow.keys[key])
     }
 
     fn queue_event(&mut self, key: usize, revision: u8) {
-        let subscription = self.subscriptions[self.region_of(key)].as_mut();
-        if let Some(subscription) = subscription.filter(|subscription| subscription.old_leader.is_none()) {
-            subscription.stream.push(Message::Event { key, revision });
+        let follow = self.follows[self.region_of(key)].as_mut();
+        if let Some(follow) = follow.filter(|follow| follow.old_leader.is_none()) {
+            follow.stream.push(Message::Event { key, revision });
         }
     }
 }
@@ -211,11 +211,11 @@ impl Watch {
             | Action::Deliver(index) => {
                 self.advance_write(state, index, action)?;
             }
-            Action::Subscribe(region) => self.subscribe(state, region)?,
+            Action::BeginFollow(region) => self.follow(state, region)?,
             Action::LookEarly(region) => {
                 require(!self.has(Clause::SampleFirst))?;
                 let hold = self.hold(state, region);
-                state.subscriptions[region].as_mut()?.early_hold = Some(hold);
+                state.follows[region].as_mut()?.early_hold = Some(hold);
             }
             Action::Flush { region, heard } => self.flush(state, region, heard)?,
             Action::Take(region) => self.take(state, region)?,
@@ -224,10 +224,9 @@ impl Watch {
                 require(self.splits && self.writes_in_flight(state, 0).next().is_none())?;
                 state.is_split = true;
             }
-            Action::Unsubscribe(region) => {
+            Action::EndFollow(region) => {
                 let keys = state.keys_of(region);
-                state.subscriptions[region]
-                    .take_if(|subscription| subscription.old_leader.is_some() || subscription.keys != keys)?;
+                state.follows[region].take_if(|follow| follow.old_leader.is_some() || follow.keys != keys)?;
             }
         }
         Some(())
@@ -298,44 +297,43 @@ impl Watch {
             .flatten()
     }
 
-    fn subscribe(&self, state: &mut State, region: usize) -> Option<()> {
+    fn follow(&self, state: &mut State, region: usize) -> Option<()> {
         let keys = state.keys_of(region);
         let own_keys = || KEYS.into_iter().filter(|key| keys[*key]);
         let is_ready = !self.writes_in_flight(state, region).any(|stage| matches!(stage, Stage::Inherited(_)));
-        require(own_keys().all(|key| !state.is_subscribed(key)) && (is_ready || !self.has(Clause::ApplyLogFirst)))?;
+        require(own_keys().all(|key| !state.is_followed(key)) && (is_ready || !self.has(Clause::ApplyLogFirst)))?;
         let frontier = own_keys().map(|key| state.frontiers[key]).min()?;
         let last_event = own_keys().filter_map(|key| state.events[key].checked_ilog2()).max().unwrap_or(0) as u8;
         let after = if self.has(Clause::ResumeAtFrontier) { frontier } else { frontier.max(last_event) };
         let past = self.applied_events(state).filter(|(key, revision)| keys[*key] && *revision > after);
         let stream = past.map(|(key, revision)| Message::Event { key, revision }).collect();
-        state.subscriptions[region] = Some(Subscription { keys, stream, ..Subscription::default() });
+        state.follows[region] = Some(Follow { keys, stream, ..Follow::default() });
         Some(())
     }
 
     fn flush(&self, state: &mut State, region: usize, heard: u8) -> Option<()> {
         let (hold, keys) = (self.hold(state, region), state.keys_of(region));
-        let subscription = state.subscriptions[region].as_mut()?;
-        let frontier = heard.min(match subscription.old_leader {
+        let follow = state.follows[region].as_mut()?;
+        let frontier = heard.min(match follow.old_leader {
             Some(old) if self.has(Clause::Confirm) => old.hold.min(old.confirmed),
             Some(old) => old.hold,
-            None if subscription.keys != keys && self.has(Clause::HoldForSplit) => return None,
-            None => subscription.early_hold.take().unwrap_or(hold),
+            None if follow.keys != keys && self.has(Clause::HoldForSplit) => return None,
+            None => follow.early_hold.take().unwrap_or(hold),
         });
-        require(frontier > subscription.promised)?;
-        subscription.promised = frontier;
-        let position = if self.has(Clause::FrontierAfterEvents) { subscription.stream.len() } else { 0 };
-        subscription.stream.insert(position, Message::Frontier(frontier));
+        require(frontier > follow.promised)?;
+        follow.promised = frontier;
+        let position = if self.has(Clause::FrontierAfterEvents) { follow.stream.len() } else { 0 };
+        follow.stream.insert(position, Message::Frontier(frontier));
         Some(())
     }
 
     fn take(&self, state: &mut State, region: usize) -> Option<()> {
         let before = self.frontier(state);
-        let subscription =
-            state.subscriptions[region].as_mut().filter(|subscription| !subscription.stream.is_empty())?;
-        match subscription.stream.remove(0) {
+        let follow = state.follows[region].as_mut().filter(|follow| !follow.stream.is_empty())?;
+        match follow.stream.remove(0) {
             Message::Event { key, revision } => state.events[key] |= 1 << revision,
             Message::Frontier(frontier) => {
-                for key in KEYS.into_iter().filter(|key| subscription.keys[*key]) {
+                for key in KEYS.into_iter().filter(|key| follow.keys[*key]) {
                     let kept = if self.has(Clause::KeepHighest) { state.frontiers[key] } else { 0 };
                     state.frontiers[key] = frontier.max(kept);
                 }
@@ -350,10 +348,10 @@ impl Watch {
         require(state.leader_changes < self.leader_changes_max && keys.contains(&true))?;
         state.leader_changes += 1;
         let hold = self.hold(state, region);
-        if let Some(subscription) = &mut state.subscriptions[region] {
+        if let Some(follow) = &mut state.follows[region] {
             // A leader that has applied the split remains bound by it.
-            let hold = if subscription.keys == keys { hold } else { 0 };
-            subscription.old_leader.get_or_insert(OldLeader { hold, confirmed: state.counter });
+            let hold = if follow.keys == keys { hold } else { 0 };
+            follow.old_leader.get_or_insert(OldLeader { hold, confirmed: state.counter });
         }
         for (write, _) in state.writes.iter_mut().zip(&self.writes).filter(|(_, plan)| keys[plan.key]) {
             match write.stage {
@@ -370,7 +368,7 @@ impl Watch {
 
     /// The watch's frontier (F3, `min_frontier` in `proxy/src/watch/merge/range_pieces.rs`).
     fn frontier(&self, state: &State) -> u8 {
-        let keys = KEYS.into_iter().filter(|key| state.is_subscribed(*key) || self.has(Clause::WaitForEveryKey));
+        let keys = KEYS.into_iter().filter(|key| state.is_followed(*key) || self.has(Clause::WaitForEveryKey));
         keys.map(|key| state.frontiers[key]).min().unwrap_or(0)
     }
 
@@ -399,7 +397,7 @@ impl Model for Watch {
     fn init_states(&self) -> Vec<State> {
         let mut state = State { writes: vec![Write::default(); self.writes.len()], ..State::default() };
         for region in [0, 1] {
-            self.subscribe(&mut state, region).expect("nothing prevents the first subscriptions");
+            self.follow(&mut state, region).expect("nothing prevents the first follows");
         }
         vec![state]
     }
@@ -410,7 +408,7 @@ impl Model for Watch {
             actions.extend([Lock, Request, Assign, Receive, Apply, Deliver].map(|action| action(index)));
         }
         for region in REGIONS {
-            actions.extend([Subscribe, LookEarly, Take, Unsubscribe].map(|action| action(region)));
+            actions.extend([BeginFollow, LookEarly, Take, EndFollow].map(|action| action(region)));
             actions.extend((1..=state.counter).map(|heard| Flush { region, heard }));
             actions.extend([false, true].map(|keeps_entries| ChangeLeader { region, keeps_entries }));
         }

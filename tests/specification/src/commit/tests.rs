@@ -60,6 +60,7 @@ fn each_clause_of_the_last_agent_is_needed() {
     assert_needed(Clause::OverIsFinal, &[last_agent], 1, ATOMIC, "Ask");
     assert_needed(Clause::KnownLeader, &[last_agent], 2, ATOMIC, "ChangeLeader(0)");
     assert_needed(Clause::RecheckAtBound, &[unchanged(LastAgent, 0), write(OneRegion, 1)], 1, SERIALIZABLE, "Ask");
+    assert_needed(Clause::NoReleaseInDoubt, &[last_agent], 0, ATOMIC, "Release");
     assert_needed(Clause::ExpectDecision, &[last_agent], 0, READS_ABORT_NOTHING, "Ask");
     assert_needed(Clause::EndExpectation, &[last_agent], 1, LOCKS_END, "Lock");
     assert_needed(Clause::AbortOutOfOrder, &[last_agent, write(LastAgent, 1)], 0, LOCKS_END, "Lock");

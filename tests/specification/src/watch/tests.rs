@@ -26,9 +26,9 @@ fn each_clause_of_frontiers_is_needed() {
         (Clause::FrontierAfterEvents, model(0, false), EXACT, "Apply"),
         (Clause::Confirm, model(1, false), EXACT, "ChangeLeader"),
         (Clause::ApplyLogFirst, model(1, false), EXACT, "ChangeLeader"),
-        (Clause::WaitForEveryKey, model(1, false), EXACT, "Unsubscribe"),
-        (Clause::ResumeAtFrontier, model(1, false), EXACT, "Subscribe"),
-        (Clause::KeepHighest, model(1, false), MONOTONIC, "Subscribe"),
+        (Clause::WaitForEveryKey, model(1, false), EXACT, "EndFollow"),
+        (Clause::ResumeAtFrontier, model(1, false), EXACT, "BeginFollow"),
+        (Clause::KeepHighest, model(1, false), MONOTONIC, "BeginFollow"),
         (Clause::HoldForSplit, model(0, true), EXACT, "Split"),
         (Clause::MoveLocks, model(0, true), EXACT, "Split"),
     ] {
