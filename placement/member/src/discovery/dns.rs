@@ -5,6 +5,7 @@ use std::io;
 use anyhow::{Context as _, Result};
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{ResolverConfig, ResolverOpts};
+use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::RData;
 use hickory_resolver::system_conf::parse_resolv_conf;
@@ -38,11 +39,12 @@ impl SrvResolver {
 
     /// The records of `name`; none if there are none.
     pub async fn services(&self, name: &str) -> Result<Vec<SrvTarget>> {
-        let found = match self.0.srv_lookup(name).await {
-            Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
-            found => found.with_context(|| format!("cannot look up {name} at the name servers of {CONFIG}"))?,
+        // The library reports only its last attempt, so a search domain without records would hide a failure for the name itself.
+        let found = match self.look_up(name).await? {
+            None => self.look_up(&format!("{}.", name.trim_end_matches('.'))).await?,
+            found => found,
         };
-        let targets = found.answers().iter().filter_map(|record| match &record.data {
+        let targets = found.iter().flat_map(Lookup::answers).filter_map(|record| match &record.data {
             // A dot alone says that the service is not there.
             RData::SRV(srv) if !srv.target.is_root() => {
                 Some(SrvTarget { host: srv.target.to_ascii().trim_end_matches('.').to_owned(), port: srv.port })
@@ -50,6 +52,13 @@ impl SrvResolver {
             _ => None,
         });
         Ok(targets.collect())
+    }
+
+    async fn look_up(&self, name: &str) -> Result<Option<Lookup>> {
+        match self.0.srv_lookup(name).await {
+            Err(error) if error.is_no_records_found() => Ok(None),
+            found => found.map(Some).with_context(|| format!("cannot look up {name} at the name servers of {CONFIG}")),
+        }
     }
 }
 
@@ -166,8 +175,9 @@ pub mod tests {
 
     #[tokio::test]
     async fn a_failure_of_the_server_is_an_error() {
-        let resolver = serving([("_a._tcp.x".to_owned(), Vec::new())].into(), "options attempts:1").await;
-        let failed = format!("{:#}", resolver.services("_a._tcp.x.").await.expect_err("nobody knows"));
+        let resolver =
+            serving([("_a._tcp.x".to_owned(), Vec::new())].into(), "search example.com\noptions attempts:1").await;
+        let failed = format!("{:#}", resolver.services("_a._tcp.x").await.expect_err("nobody knows"));
         assert!(failed.starts_with("cannot look up _a._tcp.x. at the name servers of /etc/resolv.conf: "), "{failed}");
     }
 }
