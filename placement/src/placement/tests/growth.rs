@@ -49,7 +49,8 @@ async fn stopped_by_a_machine(world: &World) -> Option<u32> {
 async fn replicas_are_added_and_move_apart_once_the_version_rises() {
     for (founders, machines, announced) in [
         (1, "abcd", "the replication factor rises from 1 to 3"),
-        (3, "aabbcc", "move apart, because they share a machine"),
+        // Machine a has half of the replicas, so some regions have two there in any balanced layout.
+        (3, "aababc", "move apart, because they share a machine"),
     ] {
         let world = cluster(founders, machines).await;
         let moves = announced_moves(&world).await;
