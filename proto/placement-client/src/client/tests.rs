@@ -158,7 +158,7 @@ async fn every_call_reaches_the_leader() {
     client.await_dropped(Default::default(), until).await.unwrap();
     client.get_status(Default::default(), until).await.unwrap();
     ask_all(&client, until).await;
-    assert_eq!(leader.calls(), 34);
+    assert_eq!(leader.calls(), 35);
 }
 
 #[tokio::test]
