@@ -46,8 +46,11 @@ fn no_dependency_points_upwards_between_top_level_directories() {
     assert!(crates.len() > 20, "only {crates:?} were found");
     for (_, path, level) in &crates {
         let own = fs::read_to_string(workspace.join(path).join("Cargo.toml")).unwrap();
+        // Tests may use the checkers in `loadtest/judges`.
+        let sections = own.split("\n[").filter(|section| !section.starts_with("dev-dependencies]"));
+        let lines: Vec<&str> = sections.flat_map(str::lines).collect();
         for (name, above, _) in crates.iter().filter(|(_, _, other)| other > level) {
-            let is_used = own.lines().any(|line| line.split(['.', ' ']).next() == Some(name));
+            let is_used = lines.iter().any(|line| line.split(['.', ' ']).next() == Some(name));
             assert!(!is_used, "{path} depends on {above}: move what they share into a lower directory");
         }
     }
