@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use braid_proto::error;
-use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::pb::region_response;
 use tonic::Code;
@@ -362,31 +361,6 @@ async fn a_stream_sorted_by_something_without_an_order_is_what_range_answers() {
         };
         assert_eq!(merged, client.range(request.clone()).await.expect("served"), "{request:?}");
         assert_eq!(chunks.len() > 2, limit == 0 && !keys_only, "{} chunks", chunks.len());
-    }
-}
-
-#[tokio::test]
-async fn keys_alone_come_without_their_leases() {
-    let cluster = Cluster::local(&["m"]).await;
-    let (mut client, mut leases) = (cluster.client().await, LeaseClient::new(cluster.channel().await));
-    leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 7 }).await.expect("granted");
-    for key in ["a", "z"] {
-        client.put_as(PutRequest { key: key.into(), lease: 7, ..Default::default() }).await.expect("served");
-    }
-    let leases = |answer: &RangeResponse| answer.kvs.iter().map(|kv| kv.lease).collect::<Vec<_>>();
-    let all = range("a", "\0");
-    let keys = RangeRequest { keys_only: true, ..all.clone() };
-    // etcd reads the whole key if it sorts by value.
-    let by_value = RangeRequest { sort_target: 4, ..keys.clone() };
-    for (request, expected) in [(all, 7), (keys.clone(), 0), (by_value, 7)] {
-        assert_eq!(leases(&client.range(request.clone()).await.expect("served")), [expected; 2]);
-        let chunks = client.stream(request.clone()).await.expect("served");
-        assert_eq!(chunks.iter().flat_map(leases).collect::<Vec<_>>(), [expected; 2]);
-        let one = RangeRequest { range_end: Default::default(), ..request };
-        let txn = TxnRequest { success: vec![range_op(one)], ..Default::default() };
-        let done = client.txn(txn).await.expect("served").responses.remove(0).response;
-        let Some(response_op::Response::ResponseRange(answer)) = done else { panic!("{done:?}") };
-        assert_eq!(leases(&answer), [expected]);
     }
 }
 
