@@ -5,6 +5,7 @@ use std::sync::Once;
 use std::time::Duration;
 use std::{fs, io};
 
+use braid_proto::pb::Domain;
 use braid_rows::{ColumnFamilyDescriptor, DB, Error, Options, SyncedLengths, WalCheck};
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, Env};
 
@@ -38,6 +39,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
         reset_if_half_created(dir).map_err(|error| OpenError::io(dir, error))?;
     }
     let db = open_rocksdb(config, dir, machine).map_err(|error| OpenError::engine(dir, error))?;
+    let db = db.with_recorded_tables(config.domain == Domain::Placement);
     Ok(db.with_buffer(config.buffer).with_stripes(config.appliers).with_stuck_handler(RESUME_TIMEOUT, restart))
 }
 

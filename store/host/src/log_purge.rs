@@ -8,7 +8,7 @@
 //! What they keep for followers that are away, raft-engine writes to new files, each entry once.
 //!
 //! One unreadable entry among those makes every purge fail. The host's replicas are then rebuilt from other replicas, as after any damage.
-//! If there are too few of those, the regions that are led here truncate all entries that they can do without.
+//! If too few of those respond, the regions that are led here truncate all entries that they can do without.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::liveness::store_liveness::MonotonicTime;
 use crate::log::LogError;
 use crate::mailbox::TaskResult;
 use crate::recovery::corruption::is_corruption_of;
-use crate::recovery::data_loss::has_quorum_without;
+use crate::recovery::data_loss::has_quorum_among;
 use crate::tasks::{ApplyTask, LogPurgeTask};
 
 /// How often the marks of the log's syncs are saved. After a power failure they may be this old.
@@ -143,20 +143,27 @@ impl LogPurger {
     /// Reports the failure, and starts the repair if the log is damaged.
     fn on_failed_purge(&self, error: &LogError) {
         let (core, why) = (&self.core, error.to_string());
-        // Ever more rarely, because a truncation costs every region an entry.
-        if !self.monitor.fail(&why).is_power_of_two() || !is_corruption_of(core.db.path(), &why) {
+        // A single failed read may be an accident.
+        let attempts = self.monitor.fail(&why);
+        if attempts == 1 || !is_corruption_of(core.db.path(), &why) {
             return;
         }
+        // The damage harms no client yet, so its repair must not cost a quorum.
+        let now = MonotonicTime::monotonic();
+        let is_available = |host: StoreId| host.0 != core.env.host_id && core.env.support.holds(host.0, now);
         let regions: Vec<_> = core.table.lock().handles().map(|handle| handle.region()).collect();
-        if regions.iter().all(|region| has_quorum_without(&region.peers, StoreId(core.env.host_id))) {
+        if regions.iter().all(|region| has_quorum_among(&region.peers, is_available)) {
             // The repair replaces all replicas of the host, whichever of them reports the damage.
             if let Some(region) = regions.first() {
                 core.schedule_apply(ApplyTask::Damaged { region: region.id, why });
             }
             return;
         }
-        for region in regions.iter().map(|region| region.id) {
-            core.notify_worker(region, TaskResult::ForceCompact { region, is_log_damaged: true });
+        // Ever more rarely, because a truncation costs every region an entry.
+        if attempts.is_power_of_two() {
+            for region in regions.iter().map(|region| region.id) {
+                core.notify_worker(region, TaskResult::ForceCompact { region, is_log_damaged: true });
+            }
         }
     }
 

@@ -298,8 +298,8 @@ fn verified_database(
     database(config, machine, fresh)
 }
 
-/// Opens a store's database after a person has accepted the loss. It is rebuilt without its unreadable files if there are any: a damaged
-/// block would end the process as soon as an entry or a compaction needs it.
+/// Opens a store's database after a person has accepted the loss. It is rebuilt without its unreadable files if it does not open, or if
+/// a damaged block has ended an earlier process. Other damaged blocks stay, because the rebuild would lose their whole files.
 fn salvaged_database(
     config: &HostConfig,
     machine: &dyn StateMachine,
@@ -307,7 +307,9 @@ fn salvaged_database(
 ) -> Result<OpenedDatabase, EngineOpenError> {
     let dir = &config.dir;
     let readable = database(config, machine, fresh).and_then(|opened| {
-        opened.0.verify_tables().map_err(|error| OpenError::engine(dir, error))?;
+        if data_loss::has_recorded_corruption(dir) {
+            opened.0.verify_tables().map_err(|error| OpenError::engine(dir, error))?;
+        }
         Ok(opened)
     });
     let Err(EngineOpenError::Lost(what)) = &readable else { return readable };

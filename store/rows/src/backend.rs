@@ -21,6 +21,8 @@ pub(crate) struct RocksBackend {
     pub names: Vec<String>,
     /// The lengths that were last recorded since it was opened. Locked during a sync.
     pub recorded: Mutex<SyncedLengths>,
+    /// See [`crate::DB::with_recorded_tables`].
+    pub records_tables: bool,
     pub on_stuck: Option<StuckHandler>,
 }
 
@@ -31,7 +33,7 @@ pub(crate) struct StuckHandler {
 
 impl RocksBackend {
     pub fn sync(&self) -> Result<(), Error> {
-        crate::synced_lengths::sync(&self.db, &self.recorded)
+        crate::synced_lengths::sync(&self.db, &self.recorded, self.records_tables)
     }
 
     pub fn family(&self, family: usize) -> &rocksdb::ColumnFamily {

@@ -88,7 +88,8 @@ impl DB {
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
         _ = std::fs::remove_dir_all(path.as_ref().join(TEMP_SST_DIR));
-        let files = RocksBackend { db, names, recorded: parking_lot::Mutex::default(), on_stuck: None };
+        let files =
+            RocksBackend { db, names, recorded: parking_lot::Mutex::default(), records_tables: false, on_stuck: None };
         // A full disk must not keep the database from opening. The first ingestion repeats this, and reports a failure.
         _ = salvage::journal::tidy(&files);
         Ok(Self::over(DbBackend::Disk(files)))

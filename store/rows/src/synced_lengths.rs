@@ -3,6 +3,8 @@
 //!
 //! It has a line `<name> <bytes>` for each file, and then `=<CRC-32C of those lines>`. It is overwritten in place, which works on a full
 //! disk, and is not synced: an older list is still true, and a torn one is ignored. So versions that do not write it can run in between.
+//!
+//! A small database may also list its table files ([`DB::with_recorded_tables`]). A line `TABLES <count>` says that it does.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -12,10 +14,13 @@ use std::path::Path;
 use crc32c::crc32c;
 use parking_lot::Mutex;
 
+use crate::backend::DbBackend;
 use crate::wal::log_number;
 use crate::{DB, Error};
 
 const FILE: &str = "LENGTHS";
+/// The name of the line that counts the listed table files.
+pub(crate) const TABLES: &str = "TABLES";
 
 /// Bytes by file name.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -93,6 +98,15 @@ impl SyncedLengths {
 }
 
 impl DB {
+    /// With `is_wanted`, each sync also records the table files, so that a missing one is noticed even without the manifest. That costs
+    /// time for each file.
+    pub fn with_recorded_tables(mut self, is_wanted: bool) -> Self {
+        if let DbBackend::Disk(files) = &mut self.backend {
+            files.records_tables = is_wanted;
+        }
+        self
+    }
+
     /// Whether RocksDB has flushed or compacted since the last sync. Until the next one, [`crate::WalCheck`] does not cover that.
     pub fn has_unrecorded_files(&self) -> bool {
         // A sync that is in progress holds the lock.
@@ -103,7 +117,7 @@ impl DB {
 }
 
 /// Syncs the write-ahead logs, and records their lengths and that of the manifest.
-pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>) -> Result<(), Error> {
+pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>, records_tables: bool) -> Result<(), Error> {
     let (dir, mut recorded) = (db.path(), recorded.lock());
     let lengths = SyncedLengths::measure(dir, is_appended);
     // Waits for writes and changes of the log that are in progress, so that the sync covers all that was measured. And if the log has
@@ -111,7 +125,7 @@ pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>) -> Result<
     db.write(rocksdb::WriteBatch::default())?;
     db.flush_wal(true)?;
     // If this fails, the rows are durable all the same, and the next sync tries again.
-    _ = lengths.and_then(|lengths| {
+    _ = lengths.and_then(|mut lengths| {
         for (name, bytes) in &lengths.0 {
             // RocksDB does not sync logs that it has kept from before the start.
             let is_synced = log_number(name).is_some() && !recorded.0.is_empty();
@@ -119,6 +133,13 @@ pub(crate) fn sync(db: &rocksdb::DB, recorded: &Mutex<SyncedLengths>) -> Result<
                 // An old manifest may have been deleted since.
                 unless_missing(File::open(dir.join(name)))?.map_or(Ok(()), |file| file.sync_data())?;
             }
+        }
+        if records_tables {
+            let tables = db.live_files().map_err(io::Error::other)?;
+            lengths.0.insert(TABLES.to_owned(), tables.len() as u64);
+            lengths
+                .0
+                .extend(tables.iter().map(|table| (table.name.trim_start_matches('/').to_owned(), table.size as u64)));
         }
         lengths.record(dir).map(|()| *recorded = lengths)
     });

@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::SyncedLengths;
-use crate::synced_lengths::{is_appended, manifest};
+use crate::synced_lengths::{TABLES, is_appended, manifest};
 use crate::wal::{BLOCK_BYTES, PREDECESSOR_BYTES, ValidPrefix, first_needed_log, log_number, sequences};
 
 /// The logs of a database that has all that was synced.
@@ -48,15 +48,21 @@ impl WalCheck {
         Self::run_with(dir, Self::find_loss)
     }
 
-    /// Like [`Self::run`], for a database whose manifest is lost. The oldest log that exists is taken for the first one needed.
+    /// Like [`Self::run`], for a database whose manifest is lost. Every log and every table file of the last sync must be there, so the
+    /// database must have [recorded its tables](crate::DB::with_recorded_tables).
     ///
     /// # Errors
-    /// If a part of the logs is lost, or cannot be read.
+    /// If a file or a part of one may be lost, or cannot be read.
     pub fn run_without_manifest(dir: &Path) -> Result<Self, String> {
         Self::run_with(dir, |check| {
-            let now = SyncedLengths::measure(dir, is_appended)?;
-            let oldest = logs_from(&now, 0).first().map_or(0, |(number, ..)| *number);
-            check.find_loss_in_logs(&SyncedLengths::recorded(dir)?, now, oldest)
+            let (synced, now) = (SyncedLengths::recorded(dir)?, SyncedLengths::measure(dir, |_| true)?);
+            if !synced.0.contains_key(TABLES) {
+                return Ok(Some("LENGTHS does not list the table files".to_owned()));
+            }
+            match synced.0.keys().filter(|name| name.ends_with(".sst")).find_map(|table| synced.loss(&now, table)) {
+                Some(what) => Ok(Some(what)),
+                None => check.find_loss_in_logs(&synced, now, 0),
+            }
         })
     }
 

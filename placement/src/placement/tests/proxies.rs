@@ -362,7 +362,8 @@ async fn health_names_the_failing_tasks_of_stores_and_members_until_they_succeed
         found.filter(|finding| finding.kind == "task_failing").map(|finding| finding.text).collect::<Vec<_>>()
     };
     let monitor = braid_common::task_monitor::TaskMonitor::new("sweep");
-    monitor.give_up(&"no broom");
+    // This thread counts as a simulation, in which nothing is reported.
+    std::thread::scope(|scope| _ = scope.spawn(|| monitor.give_up(&"no broom")));
     let task = braid_proto::pb::FailingTask { action: "purge".to_owned(), error: "bad byte".to_owned(), seconds: 40 };
     group.beat(StoreHeartbeatRequest { failing_tasks: vec![task], ..group.stores.full_beat(store) }).await;
     let found = failing().await;

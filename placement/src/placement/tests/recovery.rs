@@ -242,7 +242,7 @@ async fn the_only_member_never_continues_without_a_table_file() {
         let bytes = std::fs::read(table).expect("a file");
         std::fs::write(table, &bytes[..bytes.len() - 1]).expect("written");
     };
-    for (is_removed, loses_manifest) in [(true, false), (false, false), (false, true)] {
+    for (is_removed, loses_manifest) in [(true, false), (false, false), (true, true), (false, true)] {
         let mut group = Group::start(1).await;
         allocate(&group, 5).await;
         group.stop(1).await;

@@ -6,7 +6,7 @@
 //! | Damage                                 | The member                                                                   |
 //! |----------------------------------------|------------------------------------------------------------------------------|
 //! | the newest write-ahead log             | applies the lost writes again, if the raft log still has their entries       |
-//! | the `MANIFEST`                         | rebuilds it, if all table files and write-ahead logs can be read             |
+//! | the `MANIFEST`                         | rebuilds it, if the files that `LENGTHS` lists are all there and readable    |
 //! | anything else in `kv/`                 | does not start                                                               |
 
 use std::fs;
@@ -37,7 +37,7 @@ pub fn repair(dir: &Path, what: &str) -> Result<(), OpenError> {
     let is_resumed = DB::is_half_salvaged(&kv);
     let needs_salvage = is_resumed || !WalCheck::has_intact_manifest(&kv).map_err(io)?;
     if needs_salvage && !is_resumed {
-        // A salvage skips damaged writes and replays later ones.
+        // A salvage does not miss absent files, and replays the writes that follow damaged ones.
         WalCheck::run_without_manifest(&kv).map_err(|logs| OpenError::rows_lost(dir, format!("{what}; {logs}")))?;
     }
     durable::replace(&kv, UNVERIFIED, "UNVERIFIED.new", b"").map_err(io)?;

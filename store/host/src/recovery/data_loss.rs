@@ -262,10 +262,14 @@ pub(crate) fn lost_peer(state: &RegionState) -> Option<(Region, Peer)> {
 
 /// Whether the other voters of a region with these peers can decide without the one on `host`.
 pub fn has_quorum_without(peers: &[Peer], host: StoreId) -> bool {
+    has_quorum_among(peers, |store| store != host)
+}
+
+/// Whether the voters of a region with these peers can decide if only those on stores that are `available` take part.
+pub(crate) fn has_quorum_among(peers: &[Peer], available: impl Fn(StoreId) -> bool) -> bool {
     [votes_new, votes_old].into_iter().all(|votes| {
         let voters = peers.iter().filter(|peer| votes(peer));
-        let others = voters.clone().filter(|peer| peer.store_id != host.0).count();
-        others > voters.count() / 2
+        voters.clone().filter(|peer| available(StoreId(peer.store_id))).count() > voters.count() / 2
     })
 }
 

@@ -304,6 +304,7 @@ fn accepting_the_loss_removes_a_table_file_with_a_damaged_block() {
     let mut bytes = fs::read(&table).unwrap();
     bytes[0] ^= 1;
     fs::write(&table, bytes).unwrap();
+    record_corruption(table.parent().unwrap(), "Corruption: block checksum mismatch");
     fs::write(cluster.folder(1).join("ACCEPT-LOSS"), "").unwrap();
     cluster.start(1);
     assert!(!table.exists());

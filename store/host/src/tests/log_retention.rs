@@ -8,7 +8,7 @@ use braid_proto::id::RegionId;
 use braid_proto::pb::Peer;
 use braid_scripts::rng::TestRng;
 
-use super::cluster::{Cluster, eventually, region};
+use super::cluster::{Cluster, clock, eventually, region};
 use super::kv::Event;
 use crate::{DiskAllowance, PeerChange};
 
@@ -90,9 +90,10 @@ fn the_log_after_a_slow_copy_is_kept_until_its_receiver_has_caught_up() {
 }
 
 /// Damages an applied entry of the quiet region 1 in the log of the last of `hosts`, and writes to region 2 until a purge needs that entry.
-fn cluster_with_a_damaged_old_entry(hosts: &[u64]) -> Cluster {
+/// The host `stopped` is down meanwhile.
+fn cluster_with_a_damaged_old_entry(hosts: &[u64], stopped: Option<u64>) -> Cluster {
     const MARK: &str = "a value that is nowhere else";
-    let (cluster, victim) = (Cluster::new(hosts.len() as u64), hosts[hosts.len() - 1]);
+    let (mut cluster, victim) = (Cluster::new(hosts.len() as u64), hosts[hosts.len() - 1]);
     cluster.create(&[region(1, "", "m", hosts), region(2, "m", "", hosts)]);
     cluster.put(1, "a", "first");
     cluster.await_value(victim, "a", "first");
@@ -103,6 +104,7 @@ fn cluster_with_a_damaged_old_entry(hosts: &[u64]) -> Cluster {
         fs::read(&path).unwrap().windows(MARK.len()).rposition(|window| window == MARK.as_bytes())
     });
     fs::File::options().write(true).open(path).unwrap().write_all_at(b"A", at as u64).unwrap();
+    stopped.into_iter().for_each(|host| cluster.stop(host));
     let value = noise();
     (0..VALUES).for_each(|n| cluster.put(2, &format!("x{n}"), &value));
     cluster
@@ -110,16 +112,29 @@ fn cluster_with_a_damaged_old_entry(hosts: &[u64]) -> Cluster {
 
 #[test]
 fn damage_that_a_purge_meets_starts_the_repair_of_the_host() {
-    let cluster = cluster_with_a_damaged_old_entry(&[1, 2, 3]);
-    let is_damaged =
-        |host| cluster.nodes[&host].kv.regions.iter().any(|region| region.events.lock().contains(&Event::Damaged));
-    eventually("the state machine hears of the damage", || is_damaged(3).then_some(()));
-    assert!(!is_damaged(1) && !is_damaged(2));
+    let cluster = cluster_with_a_damaged_old_entry(&[1, 2, 3], None);
+    eventually("the state machine hears of the damage", || is_damaged(&cluster, 3).then_some(()));
+    assert!(!is_damaged(&cluster, 1) && !is_damaged(&cluster, 2));
+}
+
+#[test]
+fn damage_that_a_purge_meets_is_not_repaired_while_another_host_is_down() {
+    let mut cluster = cluster_with_a_damaged_old_entry(&[1, 2, 3], Some(2));
+    clock::sleep(cluster.timing.purge * 10);
+    assert!(!is_damaged(&cluster, 3));
+    cluster.start(2);
+    // If the damaged host leads the quiet region, it drops the entry instead.
+    let is_purged = || cluster.nodes[&3].host.log().used_bytes() < (VALUES * VALUE_BYTES / 2) as u64;
+    eventually("the repair", || (is_damaged(&cluster, 3) || is_purged()).then_some(()));
+}
+
+fn is_damaged(cluster: &Cluster, host: u64) -> bool {
+    cluster.nodes[&host].kv.regions.iter().any(|region| region.events.lock().contains(&Event::Damaged))
 }
 
 #[test]
 fn the_only_replica_truncates_a_damaged_entry_and_purges_again() {
-    let cluster = cluster_with_a_damaged_old_entry(&[1]);
+    let cluster = cluster_with_a_damaged_old_entry(&[1], None);
     let log = cluster.nodes[&1].host.log();
     eventually("the log is purged", || (log.used_bytes() < (VALUES * VALUE_BYTES / 2) as u64).then_some(()));
     cluster.put(1, "c", "v");

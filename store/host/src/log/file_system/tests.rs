@@ -196,9 +196,9 @@ fn a_damaged_alignment_field_is_a_loss_that_names_its_file() {
 #[test]
 fn files_that_were_purged_before_a_crash_are_deleted_once_the_log_is_trusted() {
     let dir = tempfile::tempdir().unwrap();
-    let log = open(dir.path()).unwrap();
+    let log = EngineLog::open(dir.path(), 4 << 20, false).unwrap();
     log.trust().unwrap();
-    // More files than the engine keeps for reuse, so it keeps the oldest and deletes the next ones.
+    // Ten files. With this size of the log, the engine keeps the oldest five for reuse, and deletes the next four.
     let mut random = TestRng::new(1);
     for index in 6..16 {
         let entry = Entry { index, term: 5, data: random.bytes(1 << 20).into(), ..Default::default() };
