@@ -11,7 +11,7 @@
 //! Files also contain dead rows. So a prefix that reaches its limit is not blocked yet: the stores reclaim it first, and only measurements
 //! from after that decide. From twice the limit it is blocked at once, which bounds what a tenant can write meanwhile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
@@ -65,8 +65,8 @@ pub struct QuotaTracker {
     /// The holds that each store has last ended for a prefix.
     ended_holds: BTreeMap<StoreId, EndedHolds>,
     phase: ClusterPhase,
-    /// Set from a restore until its prefixes are reclaimed. A restore replays history, which leaves any amount of dead rows.
-    is_after_restore: bool,
+    /// The prefixes that were not found below their limits since a restore. A restore replays history, which leaves any amount of dead rows.
+    restored: BTreeSet<Bytes>,
     /// Indexes into `quotas`, so that heartbeats need not look at all of them.
     nearly_full: Vec<u32>,
     at_limit: Vec<u32>,
@@ -100,7 +100,7 @@ impl QuotaTracker {
             parts: BTreeMap::new(),
             ended_holds: BTreeMap::new(),
             phase: ClusterPhase::default(),
-            is_after_restore: false,
+            restored: BTreeSet::new(),
             nearly_full: Vec::new(),
             at_limit: Vec::new(),
             blocked: Vec::new(),
@@ -122,13 +122,14 @@ impl QuotaTracker {
 
     /// Follows the stored `limits`, and decides on the measurements so far.
     pub fn update(&mut self, limits: &BTreeMap<Bytes, u64>, map: &RegionMap, phase: ClusterPhase, now: Instant) {
-        self.phase = phase;
         self.sync(limits);
+        // A restore sets its quotas just before it opens the cluster, so they may be new in the first update after that.
+        if std::mem::replace(&mut self.phase, phase).is_filling || phase.is_filling {
+            self.restored = limits.keys().cloned().collect();
+        }
         if std::mem::take(&mut self.is_dirty) {
             self.evaluate(map, now);
         }
-        let is_settled = !self.is_dirty && self.at_limit.is_empty();
-        self.is_after_restore = phase.is_filling || self.is_after_restore && !is_settled;
         self.partial_until.take_if(|until| !self.is_dirty || *until <= now);
     }
 
@@ -228,7 +229,10 @@ impl QuotaTracker {
             quota.history_bytes = sum(&parts, |part| part.history_bytes).min(quota.used_bytes);
             self.parts.insert(quota.prefix.clone(), parts);
 
-            let is_far_over = reaches(quota, AT_ONCE_PERCENT) && !self.is_after_restore;
+            if gaps.is_empty() && !reaches(quota, 100) {
+                self.restored.remove(&quota.prefix);
+            }
+            let is_far_over = reaches(quota, AT_ONCE_PERCENT) && !self.restored.contains(&quota.prefix);
             let is_over = is_far_over || reclaimed >= quota.limit_bytes || self.phase.has_old_stores;
             let state = next_state(quota, is_over, gaps.is_empty());
             quota.set_state(state);

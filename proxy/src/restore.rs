@@ -24,7 +24,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_auth::RequiredPermissions;
+use braid_auth::{ROOT, RequiredPermissions};
 use braid_common::audit::Audited;
 use braid_common::pool::explain;
 use braid_placement_client::{ClientError, RevisionClient};
@@ -132,6 +132,12 @@ impl RestoreService {
         Ok((secret, request.into_inner()))
     }
 
+    /// Whether the caller is logged in as the user root. Unlike a check of its rights, this audits no denial.
+    fn is_root<T>(&self, request: &Request<T>) -> bool {
+        let user = self.context.auth.known_user(request.metadata().as_ref(), request.extensions().get());
+        user.is_some_and(|user| *user == *ROOT)
+    }
+
     /// Moves the sequencer of an open cluster.
     async fn raise(&self, end: RestoreEnd) -> Result<RestoreDone, Status> {
         self.context.must_be_open().await?;
@@ -150,8 +156,9 @@ impl Restoration for RestoreService {
         &self,
         request: Request<BeginRestoreRequest>,
     ) -> Result<Response<BeginRestoreResponse>, Status> {
+        let is_root = self.is_root(&request);
         let (secret, request) = self.authorize(request, Callers::Any).await?;
-        Box::pin(resumable::begin(&self.context, &secret, request)).await.map(Response::new)
+        Box::pin(resumable::begin(&self.context, &secret, is_root, request)).await.map(Response::new)
     }
 
     async fn load_restore(
@@ -165,8 +172,9 @@ impl Restoration for RestoreService {
     }
 
     async fn get_restore(&self, request: Request<GetRestoreRequest>) -> Result<Response<GetRestoreResponse>, Status> {
-        self.authorize(request, Callers::Any).await?;
-        resumable::get(&self.context).await.map(Response::new)
+        let is_root = self.is_root(&request);
+        let (secret, _) = self.authorize(request, Callers::Any).await?;
+        resumable::get(&self.context, &secret, is_root).await.map(Response::new)
     }
 
     async fn compact_restore(

@@ -357,7 +357,7 @@ fn wrong_flags_say_what_to_do() {
         ("admin -output json status", "unknown flag -output; flags have two dashes: --output"),
         ("admin -output=json status", "unknown flag -output; flags have two dashes: --output"),
         ("admin -o yaml status", "--output is \"yaml\", but must be one of table, json"),
-        ("server --quota-backend-bytes 2G", "--quota-backend-bytes: \"2G\" is not a size; specify a number of bytes"),
+        ("server --quota-backend-bytes 2X", "--quota-backend-bytes: \"2X\" is not a size; specify a number of bytes"),
         ("server --listen-peer-urls http://::1:2380", "an IPv6 address needs brackets"),
         ("server --tls-min-version=TLS1.0", "--tls-min-version: unsupported TLS version \"TLS1.0\""),
         ("server --client-cert-auth=maybe", "--client-cert-auth: \"maybe\": "),

@@ -52,7 +52,12 @@ pub struct QuotaMeter {
     acknowledged: u64,
     /// What [`Self::on_orders`] has last returned.
     full: Vec<FullPrefix>,
+    /// See [`MeasurementInputs::history_at_limit`].
+    history_at_limit: HistoryByPrefix,
 }
+
+/// Bytes of history, by the index of a prefix and then by the id of a region.
+type HistoryByPrefix = BTreeMap<u32, BTreeMap<u64, u64>>;
 
 #[derive(Clone, PartialEq)]
 struct MeasurementInputs {
@@ -61,6 +66,9 @@ struct MeasurementInputs {
     files: Option<[u64; 2]>,
     /// The sorted indexes of the prefixes that were reclaimed before the measurement began.
     reclaimed: Vec<u32>,
+    /// For the prefixes that await the decision about a block: their history when they reached their limits. A tenant may keep overwriting
+    /// keys during the reclamation. Each such write adds as much history as it leaves dead rows, so the history's growth is deducted.
+    history_at_limit: HistoryByPrefix,
 }
 
 #[derive(Clone, PartialEq)]
@@ -85,7 +93,7 @@ impl QuotaMeter {
         }
         if self.running.is_none() && !self.prefixes.is_empty() && self.checked.is_none_or(|at| now >= at + INTERVAL) {
             let is_first = self.checked.replace(now).is_none();
-            let inputs = MeasurementInputs::of(&db, led, self.reclaimed(&progress));
+            let inputs = MeasurementInputs::of(&db, led, self.reclaimed(&progress), self.history_at_limit.clone());
             let flushes = inputs.files.is_some() && (self.note_memtables(&db) || is_first);
             if flushes || inputs.files.is_none() || self.inputs.as_ref() != Some(&inputs) {
                 let (prefixes, version) = (Arc::clone(&self.prefixes), self.prefixes_version);
@@ -149,6 +157,7 @@ impl QuotaMeter {
             // Copies, because they share their memory with the whole response.
             self.prefixes = orders.prefixes.iter().map(|prefix| Bytes::copy_from_slice(prefix)).collect();
             (self.prefixes_version, self.checked, self.inputs) = (orders.prefixes_version, None, None);
+            self.history_at_limit.clear();
         }
         self.acknowledged = orders.usage_checksum;
         let known: BTreeMap<&Bytes, Instant> =
@@ -165,13 +174,30 @@ impl QuotaMeter {
         if orders.is_partial || full == self.full {
             return None;
         }
+        let mut before = std::mem::take(&mut self.history_at_limit);
+        let history = |index: &u32| (*index, before.remove(index).unwrap_or_else(|| self.last_history(*index)));
+        self.history_at_limit = orders.at_limit.iter().map(history).collect();
         self.full.clone_from(&full);
         Some(full)
+    }
+
+    /// The history of the prefix with this `index` in the last measurement, by region id.
+    fn last_history(&self, index: u32) -> BTreeMap<u64, u64> {
+        let usage = self.usage.iter().filter(|usage| usage.prefixes_version == self.prefixes_version);
+        let history = |region: &RegionQuotaUsage| {
+            Some((region.region_id, *region.history_bytes.get(index.checked_sub(region.first)? as usize)?))
+        };
+        usage.flat_map(|usage| &usage.regions).filter_map(history).collect()
     }
 }
 
 impl MeasurementInputs {
-    fn of<'a>(db: &DB, led: impl Iterator<Item = &'a RegionReport>, reclaimed: Vec<u32>) -> Self {
+    fn of<'a>(
+        db: &DB,
+        led: impl Iterator<Item = &'a RegionReport>,
+        reclaimed: Vec<u32>,
+        history_at_limit: HistoryByPrefix,
+    ) -> Self {
         let region = |report: &RegionReport| {
             let region = report.region.as_ref()?;
             let (id, version) = (region.id, region.region_epoch().version);
@@ -179,7 +205,13 @@ impl MeasurementInputs {
         };
         let version = |family| db.property_int_value_cf(db.cf_handle(family)?, FILES_VERSION).ok()?;
         let files = version(LATEST).zip(version(HISTORY)).map(Into::into);
-        Self { regions: led.filter_map(region).collect(), files, reclaimed }
+        Self { regions: led.filter_map(region).collect(), files, reclaimed, history_at_limit }
+    }
+
+    /// The dead rows that writes have left in a region since the prefix `index` reached its limit, if the prefix is reclaimed.
+    fn new_dead_bytes(&self, index: u32, region: u64, history: u64) -> u64 {
+        let at_limit = self.history_at_limit.get(&index).filter(|_| self.reclaimed.binary_search(&index).is_ok());
+        at_limit.and_then(|regions| regions.get(&region)).map_or(0, |before| history.saturating_sub(*before))
     }
 }
 
@@ -191,12 +223,15 @@ fn measure(db: &DB, prefixes: &[Bytes], prefixes_version: u64, inputs: &Measurem
         let sizes: Vec<[u64; 2]> =
             parts.take_while(|part| !part.is_empty()).map(|part| file_bytes(db, &part)).collect();
         let indexes = first as u32..(first + sizes.len()) as u32;
+        let used = |(index, [history, live]): (u32, &[u64; 2])| {
+            history + live.saturating_sub(inputs.new_dead_bytes(index, region.id, *history))
+        };
         (!sizes.is_empty()).then(|| RegionQuotaUsage {
             region_id: region.id,
             version: region.version,
             term: region.term,
             first: indexes.start,
-            bytes: sizes.iter().map(|[history, live]| history + live).collect(),
+            bytes: indexes.clone().zip(&sizes).map(used).collect(),
             history_bytes: sizes.iter().map(|[history, _]| *history).collect(),
             reclaimed: inputs.reclaimed.iter().copied().filter(|index| indexes.contains(index)).collect(),
         })
@@ -300,6 +335,16 @@ mod tests {
             );
         }
         assert_eq!(meter.on_orders(QuotaOrders { blocked: vec![3], ..orders(0) }, later), Some(full(true)));
+
+        // Two overwrites during a reclamation leave two values of history, and as many dead rows.
+        meter.on_orders(QuotaOrders { at_limit: vec![1], ..orders(0) }, later);
+        write(HISTORY, &["/0001/z1", "/0001/z2"]);
+        write(LATEST, &["/0001/z3", "/0001/z4"]);
+        for (since, expected) in [(now, 6), (later, 4)] {
+            let progress = PrefixProgress { reclaimed: [("/0001/".into(), since)].into(), ended_holds: None };
+            let usage = beat_after(&mut meter, &db, &regions, progress).await.1.expect("measured");
+            assert_eq!(values(&usage).2[0], expected);
+        }
         assert_eq!(meter.on_orders(QuotaOrders { is_partial: true, ..orders(0) }, later), None);
         assert_eq!(meter.on_orders(QuotaOrders::default(), later), Some(Vec::new()), "all quotas are removed");
         drop(db);

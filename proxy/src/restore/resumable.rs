@@ -43,6 +43,7 @@ const CLOSING: Duration = Duration::from_secs(2);
 pub async fn begin(
     context: &Arc<ProxyContext>,
     secret: &SecretDigest,
+    is_root: bool,
     request: BeginRestoreRequest,
 ) -> Result<BeginRestoreResponse, Status> {
     check_begin(context, secret, &request)?;
@@ -76,6 +77,7 @@ pub async fn begin(
     if !dry_run && checkpoint.progress.is_none() {
         shut_out_clients(context).await?;
     }
+    let checkpoint = shown_to(context, checkpoint, secret, is_root);
     Ok(BeginRestoreResponse {
         has_secret: !checkpoint.secret_digest.is_empty(),
         progress: checkpoint.progress,
@@ -122,8 +124,23 @@ async fn shut_out_clients(context: &ProxyContext) -> Result<(), Status> {
     Ok(())
 }
 
-pub async fn get(context: &ProxyContext) -> Result<GetRestoreResponse, Status> {
+/// `checkpoint` without the fields that can contain keys, if its secret protects it from this caller.
+fn shown_to(
+    context: &ProxyContext,
+    mut checkpoint: RestoreCheckpoint,
+    secret: &SecretDigest,
+    is_root: bool,
+) -> RestoreCheckpoint {
+    if secret.must_match(&checkpoint).is_err() && !is_root && !context.auth.is_off() {
+        checkpoint.problem.clear();
+        checkpoint.progress.iter_mut().for_each(|progress| progress.next_key.clear());
+    }
+    checkpoint
+}
+
+pub async fn get(context: &ProxyContext, secret: &SecretDigest, is_root: bool) -> Result<GetRestoreResponse, Status> {
     let CheckpointRestoreResponse { checkpoint, is_unfinished, .. } = ask_placement(context, None).await?;
+    let checkpoint = checkpoint.map(|checkpoint| shown_to(context, checkpoint, secret, is_root));
     let (cluster_id, stores_metadata) = (context.config.cluster_id.0, has_risen(context));
     Ok(GetRestoreResponse { checkpoint, is_unfinished, cluster_id, stores_metadata })
 }

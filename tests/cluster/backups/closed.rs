@@ -20,8 +20,8 @@ use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{
     BeginRestoreRequest, ChangeUsersRequest, FinishRestoreRequest, GetRestoreRequest, ListRestoredRequest,
     LoadRestoreRequest, MetadataContent, ReadOthersRequest, ReadRestoredRequest, ReadVersionsRequest, RestoreEnd,
-    RestorePart, RestoreProgress, RestoredChange, RestoredLease, RestoredTxn, Standby, StandbyMetadata, StandbyReport,
-    UserChange,
+    RestorePart, RestoreProgress, RestoredChange, RestoredLease, RestoredTxn, SourceRoot, Standby, StandbyMetadata,
+    StandbyReport, UserChange,
 };
 use etcd_client::{Client, Error, Txn, TxnOp, WatchOptions};
 use tokio::time::Instant;
@@ -141,6 +141,13 @@ fn load_lock() -> LoadRestoreRequest {
     LoadRestoreRequest { source: SOURCE.to_owned(), part, ..LoadRestoreRequest::default() }
 }
 
+/// A request with a secret that repeats `secret`.
+fn with<T>(secret: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(RESTORE_SECRET, secret.repeat(16).parse().expect("ASCII"));
+    request
+}
+
 async fn begin_standby(url: &str, source_cluster: u64) -> RestorationClient<Channel> {
     let mut restore = RestorationClient::connect(url.to_owned()).await.expect("a connection");
     let source = if source_cluster == 0 { "unknown" } else { SOURCE }.to_owned();
@@ -192,11 +199,6 @@ async fn standby_is_promoted_from_what_it_has_stored_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_command_with_the_secret_reads_or_opens_a_migration() {
-    fn with<T>(secret: &str, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        request.metadata_mut().insert(RESTORE_SECRET, secret.repeat(16).parse().expect("ASCII"));
-        request
-    }
     let cluster = TestCluster::dev(&[]);
     let mut restore = RestorationClient::connect(cluster.endpoints[0].clone()).await.expect("a connection");
     let source = || SOURCE.to_owned();
@@ -298,6 +300,25 @@ fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
     });
     says(&mut command(&["restore", &dest, "--offline", "--user=root:new", "--endpoints", &url]));
     assert_eq!(Etcdctl::of(&standby).lines(&["--user=root:new", "get", "key", "--print-value-only"]), ["new"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn checkpoint_shows_its_key_only_to_the_command_with_the_secret() {
+    let cluster = TestCluster::dev(&[]);
+    let mut restore = RestorationClient::connect(cluster.endpoints[0].clone()).await.expect("a connection");
+    let begin = BeginRestoreRequest { source: SOURCE.to_owned(), ..BeginRestoreRequest::default() };
+    restore.begin_restore(with("a", begin.clone())).await.expect("it is empty");
+    let user = Some(AuthUserAddRequest { name: "root".to_owned(), ..AuthUserAddRequest::default() });
+    let progress = Some(RestoreProgress { next_key: "lock".into(), ..RestoreProgress::default() });
+    let load = LoadRestoreRequest { root: Some(SourceRoot { user, time: 0 }), progress, ..load_lock() };
+    restore.load_restore(with("a", load)).await.expect("it has the secret");
+    for (secret, key) in [("a", "lock"), ("b", "")] {
+        let last = restore.get_restore(with(secret, GetRestoreRequest {})).await.expect("anyone may ask").into_inner();
+        let dry_run = restore.begin_restore(with(secret, BeginRestoreRequest { dry_run: true, ..begin.clone() })).await;
+        let shown =
+            [last.checkpoint.and_then(|it| it.progress), dry_run.expect("anyone may ask").into_inner().progress];
+        assert!(shown.iter().all(|it| it.as_ref().is_some_and(|it| it.next_key == key)), "{shown:?}");
+    }
 }
 
 #[test]

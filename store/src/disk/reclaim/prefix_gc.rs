@@ -280,12 +280,13 @@ impl PrefixState {
                 FilterDecision::Shrink(part) => key.len() + part.len(),
                 FilterDecision::Remove => 0,
             };
-            (read, freed) = (read + key.len() + value.len(), freed + (kept(low) - kept(high)) as u64);
-            if freed > enough || read > SCAN_BYTES_MAX {
+            (read, freed) = (read + key.len() + value.len(), freed + kept(low) - kept(high));
+            if read > SCAN_BYTES_MAX {
                 return Ok(true);
             }
         }
-        Ok(false)
+        // The rows were read uncompressed, so only their share says how much of the files would be freed.
+        Ok(self.sizes[0] as f64 * freed as f64 > enough as f64 * read as f64)
     }
 
     fn measure(&mut self, db: &DB) {

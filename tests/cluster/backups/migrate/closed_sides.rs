@@ -53,8 +53,9 @@ fn new_side_gives_no_data_without_the_secret_and_a_take_over_keeps_the_users() {
     enable_users(&Etcdctl::at(&etcd.url));
     let running = follow_as_root(&this);
     let is_closed_and_guarded = || {
-        rejects_gets(&this.to, NO_LOGIN);
-        assert!(Etcdctl::of(&cluster).error(&[ROOT, "--command-timeout=1s", "get", "a"], b"").contains(FILLED));
+        rejects_gets(&this.to, FILLED);
+        assert!(!cluster.admin_output(&["store", "list"]).status.success());
+        assert!(cluster.admin_output(&[ROOT, "store", "list"]).status.success());
     };
     is_closed_and_guarded();
     let source = || this.source();

@@ -215,7 +215,8 @@ mod tests {
         assert_eq!(rate("100MB"), Ok(100_000_000));
         assert_eq!(rate("100 MiB/s"), Ok(100 << 20));
         assert_eq!(rate("5000000"), Ok(5_000_000));
-        for wrong in ["", "fast", "100XB", "1.5GB", "1", "99999999999999999999"] {
+        assert_eq!(rate("1.5GB"), Ok(1_500_000_000));
+        for wrong in ["", "fast", "100XB", "1", "99999999999999999999"] {
             assert!(rate(wrong).is_err(), "{wrong}");
         }
         assert_eq!(time("30d"), Ok(Duration::from_secs(30 * 86_400)));

@@ -162,6 +162,14 @@ impl RestoreTarget {
         request
     }
 
+    /// Like [`last_restore`], with the secret. Without it, a protected checkpoint lacks the key at which the load continues.
+    pub async fn last_restore(&self) -> Result<GetRestoreResponse> {
+        let ask = async |session: EndpointSession| {
+            service(&session).get_restore(self.request(&session, GetRestoreRequest {})).await
+        };
+        Ok(self.client.call_with_retry(ask).await?.into_inner())
+    }
+
     /// `None` if this restore was completed before.
     pub async fn begin(&self, dry_run: bool, standby: Option<Standby>) -> Result<Option<BeginRestoreResponse>> {
         let request = BeginRestoreRequest { source: self.source.clone(), dry_run, standby, is_migration: false };

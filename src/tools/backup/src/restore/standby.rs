@@ -26,7 +26,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
 use tokio::time::timeout;
 
-use super::load::{self, RestoreTarget};
+use super::load::RestoreTarget;
 use super::scan;
 use super::source::BackupSource;
 use crate::backup::destination::{BackupCompleteness, BackupListing, Destination, S3};
@@ -71,7 +71,7 @@ fn target(client: Arc<CommandClient>, source: u64) -> RestoreTarget {
 
 /// The checkpoint of an unfinished restore; `None` if the cluster is not the standby that `target` names.
 async fn checkpoint(target: &RestoreTarget) -> Result<Option<RestoreCheckpoint>> {
-    let last = load::last_restore(&target.client).await?;
+    let last = target.last_restore().await?;
     let checkpoint = last.checkpoint.filter(|checkpoint| checkpoint.source == target.source);
     let checkpoint = checkpoint.filter(|checkpoint| last.is_unfinished || progress_of(checkpoint).is_loaded);
     target.recoveries.set(checkpoint.as_ref().map_or(0, |checkpoint| progress_of(checkpoint).recoveries));

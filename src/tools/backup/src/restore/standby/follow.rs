@@ -215,7 +215,7 @@ impl Follower<'_> {
         let (mut failures, mut has_run) = (Failures::default(), false);
         loop {
             let (begun, mut futile) = (Instant::now(), Duration::ZERO);
-            let why = match load::last_restore(&self.target.client).await {
+            let why = match self.target.last_restore().await {
                 Ok(last) => match last.checkpoint.filter(|checkpoint| checkpoint.source == self.target.source) {
                     Some(checkpoint) if progress_of(&checkpoint).is_loaded && !last.is_unfinished => {
                         return Ok(FollowEnd::Promoted);

@@ -33,6 +33,13 @@ impl Round<'_> {
         let newest = self.newest()?;
         if let Some(manifest) = self.manifest(newest).await? {
             self.read_metadata(newest, &manifest, newest.revision).await?;
+            // Only now does the cluster show the key at which an interrupted load continues.
+            let shown = self.target.last_restore().await?.checkpoint.and_then(|checkpoint| checkpoint.progress);
+            if let Some((known, shown)) = self.checkpoint.progress.as_mut().zip(shown)
+                && (known.revision, known.recoveries) == (shown.revision, shown.recoveries)
+            {
+                known.next_key = shown.next_key;
+            }
         }
         Ok(())
     }
