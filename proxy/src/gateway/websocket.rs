@@ -5,8 +5,11 @@
 //! ignored, and the token must be in a place that only the page can set, not in a cookie.
 
 use std::convert::Infallible;
+use std::io;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
@@ -21,6 +24,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::{Body as HttpBody, Frame, Incoming};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -34,6 +38,7 @@ use tonic::body::Body;
 use super::requests::JsonRequestBody;
 use super::responses::{GrpcResponses, JsonChunks};
 use super::{call, deadline, failed};
+use crate::in_flight::{ClientInFlight, ClientPermit};
 use crate::port::dispatch::ClientService;
 
 /// The protocol with which a page sends its token: `Sec-WebSocket-Protocol: Bearer, TOKEN`.
@@ -43,6 +48,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of the library's read buffer, and of the fragments of a response. The library's buffers grow to the largest frame, and never
 /// shrink.
 const BUFFER_BYTES: usize = 4 << 10;
+/// The header and the mask of a client's ping or pong.
+const CONTROL_HEAD_BYTES: usize = 6;
 
 /// Whether the client requests a websocket.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
@@ -102,25 +109,26 @@ async fn run_call(
     let Ok(stream) = upgrade.await else { return };
     let config = WebSocketConfig::default().max_message_size(Some(text_max)).max_frame_size(Some(text_max));
     let config = config.read_buffer_size(BUFFER_BYTES).write_buffer_size(0);
-    let stream: TokioIo<Upgraded> = TokioIo::new(stream);
+    let (reader, writer) = tokio::io::split(TokioIo::<Upgraded>::new(stream));
+    let reader = ChargedReader::new(reader, client_service.client());
+    let buffered = Arc::clone(&reader.buffered);
+    let stream = tokio::io::join(reader, writer);
     let (mut to, mut from) = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await.split();
-    let client = client_service.client();
     let hear = async move {
-        let (mut buffer_bytes, mut buffer_charges) = (BUFFER_BYTES, Vec::new());
         while let Some(Ok(message)) = from.next().await {
             let part: Bytes = match message {
                 Message::Text(text) => text.into(),
                 Message::Binary(bytes) => bytes,
                 Message::Close(_) => return,
-                Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => continue,
+                Message::Ping(data) | Message::Pong(data) => {
+                    // A ping may arrive between the fragments of a message, which stay in the buffer.
+                    let left = buffered.load(Ordering::Relaxed).saturating_sub(CONTROL_HEAD_BYTES + data.len());
+                    buffered.store(left, Ordering::Relaxed);
+                    continue;
+                }
+                Message::Frame(_) => continue,
             };
-            if part.len() > buffer_bytes {
-                // The library's buffer has grown to hold the message. Without memory for that, the connection ends.
-                let grown = part.len().next_multiple_of(BUFFER_BYTES);
-                let Some(charge) = client.keep_buffer(grown - buffer_bytes) else { return };
-                buffer_charges.push(charge);
-                buffer_bytes = grown;
-            }
+            buffered.store(0, Ordering::Relaxed);
             // Fails if the call needs no more input.
             _ = say.send(part).await;
         }
@@ -157,6 +165,38 @@ async fn run_call(
     _ = tokio::time::timeout(CLOSE_TIMEOUT, hear).await;
 }
 
+/// Charges the library's read buffer while a message arrives. The buffer keeps its largest size. A read fails if there is no memory for it.
+struct ChargedReader<R> {
+    reader: R,
+    client: Arc<ClientInFlight>,
+    /// The bytes that were read since the last complete message. The receiver of the messages resets this.
+    buffered: Arc<AtomicUsize>,
+    /// The size of the buffer that the connection's own charge and `charges` pay for.
+    paid_bytes: usize,
+    charges: Vec<ClientPermit>,
+}
+
+impl<R> ChargedReader<R> {
+    fn new(reader: R, client: Arc<ClientInFlight>) -> Self {
+        Self { reader, client, buffered: Arc::default(), paid_bytes: BUFFER_BYTES, charges: Vec::new() }
+    }
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for ChargedReader<R> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (me, before) = (self.get_mut(), into.filled().len());
+        ready!(Pin::new(&mut me.reader).poll_read(context, into))?;
+        let read = into.filled().len() - before;
+        let buffered = me.buffered.fetch_add(read, Ordering::Relaxed) + read;
+        if buffered > me.paid_bytes {
+            let grown = buffered.next_power_of_two();
+            me.charges.push(me.client.keep_buffer(grown - me.paid_bytes).ok_or(io::ErrorKind::OutOfMemory)?);
+            me.paid_bytes = grown;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
 /// The client's messages, as the body of a request.
 struct ClientMessages(mpsc::Receiver<Bytes>);
 
@@ -174,7 +214,25 @@ impl HttpBody for ClientMessages {
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::id::ClusterId;
+    use tokio::io::{AsyncReadExt as _, repeat};
+
     use super::*;
+    use crate::config::ProxyConfig;
+
+    #[tokio::test]
+    async fn an_unfinished_message_is_charged_and_ends_its_connection_without_memory() {
+        let budget = MemoryBudget::new(1 << 20);
+        let client = ClientInFlight::new(&ProxyConfig::new(ClusterId(1), 1, "p1"), &budget, String::new());
+        let (mut reader, mut half) = (ChargedReader::new(repeat(0), client), vec![0; 512 << 10]);
+        for _ in 0..3 {
+            reader.buffered.store(0, Ordering::Relaxed);
+            reader.read_exact(&mut half).await.expect("it fits");
+            assert_eq!(budget.used(), half.len() - BUFFER_BYTES);
+        }
+        let error = reader.read_exact(&mut vec![0; 1 << 20]).await.expect_err("it exceeds the share");
+        assert_eq!(error.kind(), io::ErrorKind::OutOfMemory);
+    }
 
     #[test]
     fn a_page_names_its_token_as_a_protocol() {

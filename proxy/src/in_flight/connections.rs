@@ -2,7 +2,8 @@
 //!
 //! - Connections stop short of the budget's ceiling, so that those that are open can still add streams and watches.
 //! - The connections of one host leave some memory to other hosts. They may take most of it, because the host may be a load balancer.
-//! - A few connections from the server's own machine are admitted beyond both limits, so that an administrator gets in.
+//! - A few connections from the server's own machine are admitted beyond both limits, so that an administrator gets in. They
+//!   may open no streams, or the watchers of a local fleet would keep them all.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -132,6 +133,13 @@ impl ConnectionLimit {
 impl ConnectionOrigin<'_> {
     fn tls_bytes(self) -> usize {
         if self.has_tls { TLS_BYTES } else { 0 }
+    }
+}
+
+impl ConnectionPermit {
+    /// Whether the connection was admitted beyond the limits, because it comes from the server's own machine.
+    pub fn is_local_extra(&self) -> bool {
+        self.is_local_extra
     }
 }
 

@@ -70,6 +70,11 @@ impl ResponseExpiry {
         *self.connection.lock() = Some(connection);
     }
 
+    /// Closes the connection, with all its calls.
+    pub fn close_connection(&self) {
+        self.connection.lock().iter().for_each(AbortHandle::abort);
+    }
+
     /// Makes `body` expire at `deadline`. `unsent` is kept until the response is sent or dropped.
     pub fn add(self: &Arc<Self>, body: Body, unsent: Option<UnsentResponse>, deadline: Instant) -> Body {
         let state = Mutex::new(ExpiryState { body: Some(body), unsent, unread_checks: Some(0) });
@@ -92,7 +97,7 @@ impl ResponseExpiry {
             let stuck_bytes: usize = responses.iter().map(|response| response.check(now)).sum();
             let stuck_bytes_max = if self.budget.is_tight() { SMALL_BYTES } else { self.budget.limit() / STUCK_SHARE };
             if stuck_bytes > stuck_bytes_max {
-                self.connection.lock().iter().for_each(AbortHandle::abort);
+                self.close_connection();
             }
         }
     }

@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use braid_common::budget::{MemoryBudget, Overhead, OverheadCharge, SMALL_BYTES};
+use braid_common::budget::{MemoryBudget, Overhead, OverheadCharge};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse};
 use braid_proto::validate::TXN_LEVELS_MAX;
@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status};
 use super::KvService;
 use super::txn::nested_too_deeply;
 use crate::capabilities::GZIP;
+use crate::config::MAX_TXN_OPS;
 
 /// The field numbers of `TxnRequest`, and that of the transaction in a `RequestOp`.
 const COMPARE: u32 = 1;
@@ -32,8 +33,9 @@ const NESTED_TXN: u32 = 4;
 /// The memory of one decoded operation or compare, without its keys and values.
 const ELEMENT_BYTES: usize =
     if size_of::<RequestOp>() > size_of::<Compare>() { size_of::<RequestOp>() } else { size_of::<Compare>() };
-/// A transaction with at most so many operations and compares is decoded without further checks.
-const ELEMENTS_UNCHECKED_MAX: usize = SMALL_BYTES / ELEMENT_BYTES;
+/// A transaction with at most so many operations and compares is decoded without further checks. That is the most that etcd's default
+/// allows without nesting.
+const ELEMENTS_UNCHECKED_MAX: usize = 3 * MAX_TXN_OPS;
 
 /// What an encoded transaction contains, at all its levels.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -229,10 +231,10 @@ mod tests {
 
     #[test]
     fn nested_operations_within_the_limit_are_charged() {
-        let encoded = with_ops(64, nested(with_ops(64, RequestOp::default()))).encode_to_vec();
+        let encoded = with_ops(20, nested(with_ops(20, RequestOp::default()))).encode_to_vec();
         let charge = codec(128).admit(&encoded).expect("it fits").expect("a charge");
-        assert_eq!(charge.bytes(), 65 * 64 * ELEMENT_BYTES);
-        assert_eq!(codec(127).admit(&encoded).expect_err("too many").message(), error::TOO_MANY_OPS.message);
+        assert_eq!(charge.bytes(), 21 * 20 * ELEMENT_BYTES);
+        assert_eq!(codec(39).admit(&encoded).expect_err("too many").message(), error::TOO_MANY_OPS.message);
     }
 
     #[test]

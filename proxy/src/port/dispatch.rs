@@ -79,6 +79,8 @@ pub struct ClientService {
     caller: Option<CommonName>,
     /// Whether the connection has TLS.
     is_secure: bool,
+    /// Whether the connection is closed if it opens a stream or waits for a lock.
+    is_only_for_short_calls: bool,
     budget: PollBudget,
     /// What follows HTTP on the connection.
     next: UpgradeSlot,
@@ -129,6 +131,7 @@ impl ClientService {
             meter: None,
             caller: None,
             is_secure: false,
+            is_only_for_short_calls: false,
             budget,
             next,
         }
@@ -183,6 +186,11 @@ impl ClientService {
         Self { caller, is_secure: true, ..self }
     }
 
+    /// A copy for a connection that, if `is_only_for_short_calls`, is closed when it opens a stream or waits for a lock.
+    pub(super) fn only_for_short_calls(self, is_only_for_short_calls: bool) -> Self {
+        Self { is_only_for_short_calls, ..self }
+    }
+
     /// A copy for a connection that reads within `budget`, and continues with `next`.
     pub(super) fn for_connection(self, budget: &PollBudget, next: UpgradeSlot) -> Self {
         Self { budget: budget.clone(), next, ..self }
@@ -208,6 +216,10 @@ impl ClientService {
         let (context, counted) =
             (&self.services.context, self.call_metrics.start(request.uri().path(), request.headers()));
         let permit = match counted.is_mostly_idle() {
+            true if self.is_only_for_short_calls => {
+                self.client.expiry.close_connection();
+                Err(limits_reached::too_many(ClientBound::Connections))
+            }
             true => self.client.begin_stream(),
             false => self.client.begin_call(|| context.lacks_leader()),
         };

@@ -36,6 +36,7 @@ use accept::{AcceptedStream, ClientAcceptor, NewConnection};
 pub mod accept;
 pub mod descriptor_limit;
 pub(super) mod keepalive;
+mod unanswered;
 
 pub use crate::port::poll_budget::CANCELLED_MAX;
 
@@ -90,13 +91,14 @@ async fn admit_and_serve(arrived: NewConnection, shared: ClientService, config: 
     let has_tls = matches!(connection, AcceptedStream::Secured(_));
     let origin = ConnectionOrigin { from: &from, has_tls, is_local: connection.is_local() };
     // Boxed, because an open connection should not keep the space of this wait.
-    let Some(_permit) = Box::pin(shared.connections().admit(origin, || shared.keepalive().sweep())).await else {
+    let Some(permit) = Box::pin(shared.connections().admit(origin, || shared.keepalive().sweep())).await else {
         return;
     };
     let client_service = match &connection {
         AcceptedStream::Plain(_) => shared.for_client(from),
         AcceptedStream::Secured(accepted) => shared.for_client(from).with_tls_caller(accepted.common_name.clone()),
     };
+    let client_service = client_service.only_for_short_calls(permit.is_local_extra());
     // Boxed, because a waiting connection should not have the space of an open one.
     Box::pin(serve_client(shared.keepalive().add(connection), client_service, config, watcher)).await;
 }
@@ -154,7 +156,10 @@ pub async fn serve_client(
     match ended {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "connection failed"),
-        Err(Aborted) => tracing::warn!(from = client.from, "closed a connection with overdue, unread responses"),
+        Err(Aborted) => tracing::warn!(
+            from = client.from,
+            "closed a connection with overdue, unread responses, or with a stream beyond the connection limit"
+        ),
     }
     budget.run(next.run(), || true).await;
 }

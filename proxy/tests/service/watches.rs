@@ -113,8 +113,10 @@ async fn a_client_that_ends_no_watches_keeps_only_itself_out() {
 
     let others = cluster.channel().await;
     let _third = watch(&others).await.expect("there is a place for somebody else");
+    let late = cluster.channel().await;
+    Client::new(late.clone()).put("k", "2").await.expect("its connection is admitted");
     let rest = cluster.budget.take_overhead_anyway(Overhead::Connection, cluster.budget.idle_room());
-    let full = watch(&cluster.channel().await).await.expect_err("all memory is taken");
+    let full = watch(&late).await.expect_err("all memory is taken");
     assert_eq!(
         (full.code(), full.message()),
         (Code::Unavailable, error::TOO_MANY_REQUESTS.message),
@@ -131,8 +133,10 @@ async fn a_client_that_ends_no_watches_keeps_only_itself_out() {
 #[tokio::test]
 async fn a_connection_that_leaks_streams_leaves_a_third_to_others() {
     let cluster = Cluster::start(World::new(&[]), &[1, 2, 3], HashMap::new(), |_| {}).await;
-    let channel = cluster.channel().await;
-    Client::new(channel.clone()).put("k", "1").await.expect("served");
+    let (channel, other) = (cluster.channel().await, cluster.channel().await);
+    for admitted in [&channel, &other] {
+        Client::new(admitted.clone()).put("k", "1").await.expect("served");
+    }
     let _others =
         cluster.budget.take_overhead_anyway(Overhead::Connection, cluster.budget.idle_room() - 96 * STREAM_BYTES);
     let (mut leaking, mut leaked) = (WatchClient::new(channel), Vec::new());
@@ -140,7 +144,8 @@ async fn a_connection_that_leaks_streams_leaves_a_third_to_others() {
         leaked.push(stream);
     }
     assert_eq!(leaked.len(), 64);
-    let response = next(&mut open(&cluster, vec![create(0, "")]).await).await;
+    let requests = tokio_stream::iter([create(0, "")]).chain(tokio_stream::pending());
+    let response = next(&mut WatchClient::new(other).watch(requests).await.expect("a stream").into_inner()).await;
     assert!(response.created && !response.canceled, "{response:?}");
 }
 

@@ -5,24 +5,28 @@
 //! *sweep* checks all open connections:
 //!
 //! 1. The kernel probes each silent client once a second, and closes its connection after [`PROBES`] probes without a response.
-//! 2. The kernel sends no probes while data is unacknowledged. So after [`SWEEP_PROBING`], such data also gets a timeout. If that were set at
-//!    once, one lost probe would close a connection that has long been idle.
-//! 3. The sweep starts again if another connection has found no room meanwhile. Otherwise it restores the normal settings.
+//! 2. The kernel sends no such probes while data is unacknowledged. So the sweep itself closes connections with as many unanswered
+//!    retransmissions.
+//! 3. The sweep restores the normal settings, and the next sweep waits for [`SWEEP_REST`]. Otherwise a server that stays at its limit would
+//!    lose all clients whenever the network pauses for a few seconds.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use braid_tls::Socket;
+use braid_world::world;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::accept::AcceptedStream;
+use super::unanswered::UnansweredSockets;
 use crate::config::ConnectionConfig;
 
 /// The number of probes within the time that a client has to respond.
@@ -30,10 +34,12 @@ const PROBES: u32 = 4;
 /// Linux's limits for the interval between probes and for the time before the first one.
 const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(32_767);
-/// The first step of a sweep.
-const SWEEP_PROBING: Duration = Duration::from_secs(3);
-/// The second step of a sweep, and the timeout of unacknowledged data during that step.
-const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a sweep lasts. The probes of a dead client take five seconds.
+const SWEEP_TIME: Duration = Duration::from_secs(8);
+/// The time between two searches of a sweep for unanswered retransmissions.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The least time between two sweeps.
+const SWEEP_REST: Duration = Duration::from_secs(22);
 /// A sweep lets other tasks run after so many connections.
 const SWEEP_BATCH: usize = 128;
 
@@ -54,10 +60,8 @@ pub struct ProbedStream {
 struct KeepaliveState {
     streams: BTreeMap<u64, Weak<Mutex<AcceptedStream>>>,
     last_number: u64,
-    /// When the first of the consecutive sweeps ends. `None` while no sweep runs.
-    first_sweep_end: Option<Instant>,
-    /// Whether a connection has found no room since the current sweep began.
-    needs_another: bool,
+    /// When the running sweep ends, or when the last sweep ended. `None` if a new sweep may start.
+    sweep_end: Option<Instant>,
 }
 
 trait Transport: AsyncRead + AsyncWrite + Unpin {}
@@ -81,39 +85,42 @@ impl Keepalive {
         ProbedStream { keepalive: Arc::clone(self), number, stream }
     }
 
-    /// Starts a sweep, unless one is running or keepalive is disabled. Returns until when it is worth waiting for room. That time has passed
-    /// if a sweep has just ended without making enough.
+    /// Starts a sweep, unless one is running or has just run, or keepalive is disabled. Returns until when it is worth waiting for room.
     pub fn sweep(self: &Arc<Self>) -> Instant {
         let Some(normal) = tcp_keepalive(self.config) else { return Instant::now() };
-        let mut state = self.state.lock();
-        state.needs_another = state.first_sweep_end.is_some();
-        *state.first_sweep_end.get_or_insert_with(|| {
-            tokio::spawn(Arc::clone(self).run_sweeps(normal));
-            Instant::now() + SWEEP_PROBING + SWEEP_TIMEOUT
+        *self.state.lock().sweep_end.get_or_insert_with(|| {
+            let end = Instant::now() + SWEEP_TIME;
+            tokio::spawn(Arc::clone(self).run_sweep(normal, end));
+            end
         })
     }
 
-    async fn run_sweeps(self: Arc<Self>, normal: TcpKeepalive) {
+    async fn run_sweep(self: Arc<Self>, normal: TcpKeepalive, end: Instant) {
         let fast = TcpKeepalive::new().with_time(PROBE_PAUSE_MIN).with_interval(PROBE_PAUSE_MIN).with_retries(PROBES);
-        loop {
-            self.configure_all(|socket| socket.set_tcp_keepalive(&fast)).await;
-            sleep(SWEEP_PROBING).await;
-            // Connections that were admitted meanwhile also get the timeout, so they need the probes too.
-            self.configure_all(|socket| {
-                socket.set_tcp_keepalive(&fast).and(set_user_timeout(socket, Some(SWEEP_TIMEOUT)))
-            })
-            .await;
-            sleep(SWEEP_TIMEOUT).await;
-            if std::mem::take(&mut self.state.lock().needs_another) {
-                continue;
+        self.configure_all(|socket| socket.set_tcp_keepalive(&fast)).await;
+        while Instant::now() < end {
+            if let Err(error) = self.close_unanswered().await {
+                tracing::warn!(%error, "cannot read the kernel's TCP tables; dead clients with unsent responses stay connected");
+                break;
             }
-            self.configure_all(|socket| set_user_timeout(socket, None).and(socket.set_tcp_keepalive(&normal))).await;
-            let mut state = self.state.lock();
-            if !std::mem::take(&mut state.needs_another) {
-                state.first_sweep_end = None;
-                return;
-            }
+            sleep_until(end.min(Instant::now() + SEARCH_INTERVAL)).await;
         }
+        sleep_until(end).await;
+        self.configure_all(|socket| socket.set_tcp_keepalive(&normal)).await;
+        sleep(SWEEP_REST).await;
+        self.state.lock().sweep_end = None;
+    }
+
+    /// Shuts down the connections with [`PROBES`] unanswered packets in a row. Their tasks then read the end of the stream.
+    async fn close_unanswered(&self) -> io::Result<()> {
+        let dead = world::off_thread(|| UnansweredSockets::read(PROBES)).await??;
+        if !dead.is_empty() {
+            self.configure_all(
+                |socket| if dead.contains(&**socket)? { socket.shutdown(Shutdown::Both) } else { Ok(()) },
+            )
+            .await;
+        }
+        Ok(())
     }
 
     async fn configure_all(&self, set: impl Fn(&SockRef<'_>) -> io::Result<()>) {
@@ -186,19 +193,8 @@ fn configure(stream: &AcceptedStream, set: impl Fn(&SockRef<'_>) -> io::Result<(
     if let Socket::Tcp(socket) = stream.socket()
         && let Err(error) = set(&SockRef::from(socket))
     {
-        tracing::debug!(%error, "cannot set TCP keepalive for a client");
+        tracing::debug!(%error, "cannot probe a client");
     }
-}
-
-/// Sets how long sent data may stay unacknowledged. `None` is the system's default.
-#[cfg(target_os = "linux")]
-fn set_user_timeout(socket: &SockRef<'_>, timeout: Option<Duration>) -> io::Result<()> {
-    socket.set_tcp_user_timeout(timeout)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn set_user_timeout(_: &SockRef<'_>, _: Option<Duration>) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
 }
 
 #[cfg(test)]
@@ -228,24 +224,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sweeps_last_while_connections_find_no_room_and_then_restore_the_settings() {
+    async fn a_sweep_restores_the_settings_and_is_followed_by_a_rest() {
         let (listener, keepalive) =
             (TcpListener::bind("127.0.0.1:0").await.unwrap(), Keepalive::new(ConnectionConfig::default()));
         let probed = keepalive.add(AcceptedStream::Plain(Socket::Tcp(connect(&listener).await)));
         let settings = || {
             let stream = probed.stream.lock();
             let Socket::Tcp(socket) = stream.socket() else { unreachable!("built above") };
-            let socket = SockRef::from(socket);
-            (socket.tcp_keepalive_time().unwrap().as_secs(), socket.tcp_user_timeout().unwrap())
+            SockRef::from(socket).tcp_keepalive_time().unwrap().as_secs()
         };
         tokio::time::pause();
         let end = keepalive.sweep();
-        sleep(SWEEP_PROBING / 2).await;
-        assert_eq!((settings(), keepalive.sweep()), ((1, None), end));
-        sleep(SWEEP_PROBING + SWEEP_TIMEOUT).await;
-        assert_eq!(settings(), (1, Some(SWEEP_TIMEOUT)), "a second sweep runs");
-        sleep(SWEEP_PROBING + SWEEP_TIMEOUT).await;
-        assert_eq!(settings(), (60, None));
+        sleep(SWEEP_TIME / 2).await;
+        assert_eq!((settings(), keepalive.sweep()), (1, end));
+        sleep(SWEEP_TIME).await;
+        assert_eq!((settings(), keepalive.sweep()), (60, end));
+        sleep(SWEEP_REST).await;
         assert!(keepalive.sweep() > Instant::now());
         drop(probed);
         assert!(keepalive.state.lock().streams.is_empty());
