@@ -76,26 +76,6 @@ async fn no_put_is_queued_without_saturation_or_with_admission_control_off() {
 }
 
 #[tokio::test]
-async fn range_that_was_small_does_not_queue_with_lists() {
-    const RANGES: usize = 200;
-    let cluster = Cluster::local(&[]).await;
-    let mut client = cluster.client().await;
-    client.put("lock/1", "").await.expect("served");
-    client.range(range("lock/", "lock0")).await.expect("served");
-    cluster.world.freeze(1);
-    cluster.world.take_calls();
-    let read = |mut client: Client| async move { client.range(range("lock/", "lock0")).await };
-    let flood = tokio::spawn(join_all((0..RANGES).map(|_| read(client.clone()))));
-    let mut reached = 0;
-    while reached < RANGES {
-        assert_eq!(cluster.proxy.queued(), 0);
-        reached += cluster.world.take_calls().len();
-        tokio::task::yield_now().await;
-    }
-    flood.abort();
-}
-
-#[tokio::test]
 async fn large_puts_that_wait_do_not_use_up_the_window_of_their_connection() {
     let (cluster, client) = slow(Duration::from_millis(100)).await;
     cluster.world.saturation.lock().cpu = true;

@@ -187,6 +187,12 @@ fn rules_say_when_the_quota_is_used_up() {
             Err(status) => panic!("{status}"),
         }
     }
+    // On a busy machine, the burst is throttled for a second. The recording would stretch that to many minutes.
+    wait_for("the throttle to end", || {
+        let (_, page) = http_get(&url, "/metrics").ok()?;
+        let limit = page.lines().find_map(|line| line.strip_prefix("braid_store_put_limit_bytes_per_second "))?;
+        (limit.parse() == Ok(0.0)).then_some(())
+    });
     (0..LONG).for_each(|_| recording.minute());
     // How much it would be in four hours may be more than the quota as well.
     let must = ["BraidStoreFull", "BraidStoreNearlyFull", "etcdDatabaseQuotaLowSpace"];
