@@ -207,6 +207,11 @@ fn a_drain_without_enough_stores_says_what_it_waits_for(browser: &Browser, clust
 }
 
 fn a_region_without_quorum_is_neither_moved_nor_split(browser: &Browser, cluster: &mut TestCluster) {
+    // A region with an operator has no menu, and without a quorum the operator would not end.
+    cluster.admin(&["scheduler", "pause", "all"]);
+    wait_for("all operators to end", || {
+        cluster.admin(&["operator", "list"])["operators"].as_array()?.is_empty().then_some(())
+    });
     for name in ["store-2", "store-3"] {
         cluster.process(name).kill().expect("it can be killed");
     }
