@@ -18,6 +18,7 @@ pub mod frozen_text;
 pub mod id;
 pub mod key;
 pub mod key_set;
+pub mod length_limits;
 pub mod limits_reached;
 pub mod loss;
 pub mod queue_limits;

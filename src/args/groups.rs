@@ -16,7 +16,9 @@ use super::elections::ElectionArgs;
 use super::etcd::SettingRemark;
 use super::http::HttpArgs;
 use super::security::{ClientTlsArgs, PeerTlsArgs, ProtocolArgs};
-use super::types::{ClusterState, DurationFlag, KeyArg, Label, LogFormat, LogOutput, NoticeInterval, Url, count, size};
+use super::types::{
+    ClusterState, DurationFlag, KeyArg, Label, LogFormat, LogOutput, NoticeInterval, Url, count, process_name, size,
+};
 
 /// A week: after that, placement may have dropped the key that signed a token.
 const TOKEN_TTL_SECONDS_MAX: u32 = 604_800;
@@ -286,7 +288,7 @@ impl LabelArgs {
 #[derive(Args, Clone, Debug)]
 pub struct MemberArgs {
     /// This member's name in --initial-cluster; an existing data directory keeps its original name
-    #[arg(long, value_name = "NAME", default_value = "default")]
+    #[arg(long, value_name = "NAME", default_value = "default", value_parser = process_name)]
     pub name: String,
 
     /// Path to the data directory; defaults to NAME.braid

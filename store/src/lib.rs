@@ -33,6 +33,7 @@ mod active_requests;
 mod admin;
 mod backup;
 mod busy_time;
+mod connection_check;
 mod console_stats;
 mod disk;
 pub mod engine;

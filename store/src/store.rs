@@ -23,7 +23,8 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
 use crate::admin::AdminExecutor;
-use crate::busy_time::BusyPeak;
+use crate::busy_time::{BusyPeak, ReadTime};
+use crate::connection_check::ConnectionCheck;
 use crate::disk::compaction::{self, CompactionWorker};
 use crate::disk::space::{self, SpaceLimits, SpaceMonitor};
 use crate::engine::{self, CompactionBoundary, EngineOptions};
@@ -199,6 +200,14 @@ impl Store {
         let flushes = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
         let mut tasks = vec![heartbeat, ticker, flushes, flow, disk_check, fitness, counts, wait];
+        metrics::counter!("braid_store_lock_waits_total").increment(0);
+        let connection_check = ConnectionCheck {
+            store_id: config.store_id,
+            host: Arc::clone(&host),
+            cluster: Arc::clone(&cluster),
+            placement: Arc::clone(&placement),
+        };
+        tasks.push(tokio::spawn(connection_check.run(stopped.clone())));
         tasks.push(start_tuner(&config, &host, Arc::clone(&space), stopped));
         let mut store = Self {
             config,
@@ -392,6 +401,7 @@ fn store_context(
         merged_regions: MergeRedirects::default(),
         flow: Arc::new(FlowController::default()),
         busy_peak: BusyPeak::default(),
+        read_time: ReadTime::default(),
         log_hangs: false.into(),
         reads_hit_tombstones: false.into(),
         read_pool: ReadPool::default(),

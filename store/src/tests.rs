@@ -23,7 +23,7 @@ use tempfile::TempDir;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::busy_time::BusyPeak;
+use crate::busy_time::{BusyPeak, ReadTime};
 use crate::disk::space::{SpaceLimits, SpaceMonitor};
 use crate::engine::{CompactionBoundary, EngineOptions, buffer};
 use crate::flow_control::FlowController;
@@ -120,6 +120,7 @@ impl TestStore {
             merged_regions: MergeRedirects::default(),
             flow: Arc::new(FlowController::default()),
             busy_peak: BusyPeak::default(),
+            read_time: ReadTime::default(),
             log_hangs: false.into(),
             reads_hit_tombstones: false.into(),
             read_pool: ReadPool::default(),

@@ -9,6 +9,7 @@ use braid_common::version_tracker::PeerRelease;
 use braid_proto::cluster_version::{Gate, Release};
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::{ClusterId, Incarnation, Revision, StoreId, Term};
+use braid_proto::length_limits::{NAME_BYTES_MAX, check_labels, check_length};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::placement_server::Placement;
 use braid_proto::pb::{
@@ -71,6 +72,9 @@ impl PlacementService {
         request: &RegisterStoreRequest,
         release: PeerRelease,
     ) -> Result<StoreId, RegisterFailure> {
+        check_length("the name of the store", request.name.len(), NAME_BYTES_MAX)
+            .and_then(|()| check_labels(&request.labels))
+            .map_err(RegisterFailure::Rejected)?;
         let ours = self.context.cluster_id;
         if request.cluster_id != 0 && request.cluster_id != ours.0 {
             return Err(RegisterFailure::Rejected(format!(

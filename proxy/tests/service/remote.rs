@@ -74,6 +74,13 @@ impl RegionStore for FakeRegionStore {
         Err(Status::unimplemented("not for proxies"))
     }
 
+    async fn check_connection(
+        &self,
+        _: Request<CheckConnectionRequest>,
+    ) -> Result<Response<CheckConnectionResponse>, Status> {
+        Err(Status::unimplemented("not for proxies"))
+    }
+
     async fn create_regions(
         &self,
         _: Request<CreateRegionsRequest>,

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::{DirtyRegions, MergeRedirects, RegionHooks, RegionPeer, StoreCommitGroups};
-use crate::busy_time::BusyPeak;
+use crate::busy_time::{BusyPeak, ReadTime};
 use crate::disk::space::SpaceMonitor;
 use crate::engine::CompactionBoundary;
 use crate::flow_control::FlowController;
@@ -49,6 +49,8 @@ pub struct StoreContext {
     pub flow: Arc<FlowController>,
     /// How busy the busiest region or connection is.
     pub busy_peak: BusyPeak,
+    /// How long reads have taken on other threads.
+    pub read_time: ReadTime,
     /// Whether a raft worker hangs, so that what peers know about their leaders may be old.
     pub log_hangs: AtomicBool,
     /// Set by each request, and cleared by `wait`.

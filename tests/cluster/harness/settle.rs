@@ -42,8 +42,8 @@ impl TestCluster {
         let schedulers = Value::from(self.list("scheduler")?).to_string();
         let all_can_lead = schedulers.contains("no store is much slower") && schedulers.contains("no store is full");
         let has_run = schedulers.contains("every region has its");
-        let is_decided = has_run && (!all_can_lead || schedulers.contains("leaders are colocated"));
-        is_decided.then_some(()).ok_or_else(|| format!("leaders are not colocated: {schedulers}"))
+        let is_decided = has_run && (!all_can_lead || schedulers.contains("leaders are gathered"));
+        is_decided.then_some(()).ok_or_else(|| format!("leaders are not gathered: {schedulers}"))
     }
 
     /// The rows of `braid admin NOUN list`.

@@ -312,7 +312,10 @@ impl SimSetup {
         let needs_two = self.late.is_some()
             || self.restarts_move
             || matches!(self.only, Some(SimFaultKind::Port | SimFaultKind::Deaf))
-            || matches!(self.handicap, Some(PartialFailure::NoPlacement | PartialFailure::NoStores));
+            || matches!(
+                self.handicap,
+                Some(PartialFailure::NoPlacement | PartialFailure::NoStores | PartialFailure::NoNewConnections)
+            );
         self.cpu.is_some() && !needs_two
     }
 

@@ -138,7 +138,7 @@ fn partial_failure_blocks_no_request() {
         let reaction = match handicap {
             PartialFailure::BrokenLink => "relaying requests through a placement member",
             PartialFailure::HangingDisk => "this store cannot finish requests; transferring leadership where possible",
-            PartialFailure::StuckRows | PartialFailure::NoPlacement => {
+            PartialFailure::StuckRows | PartialFailure::NoPlacement | PartialFailure::NoNewConnections => {
                 "transferred by a leader that cannot finish requests"
             }
             PartialFailure::NoStores | PartialFailure::Frozen => {

@@ -105,6 +105,7 @@ pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> Bal
         seconds_left: planner.seconds_for(bytes_left, now_ms).filter(|_| has_time).unwrap_or(0),
         moves_left: count as u64 + not_begun,
         bytes_left,
+        gathering: planner.gathering().unwrap_or_default(),
     }
 }
 

@@ -9,9 +9,9 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::region_store_server::{RegionStore, RegionStoreServer};
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, MergeRegionRequest,
-    MergeRegionResponse, RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest,
-    TransferLeaderResponse, region_request, region_response,
+    ChangePeersRequest, ChangePeersResponse, CheckConnectionRequest, CheckConnectionResponse, CreateRegionsRequest,
+    CreateRegionsResponse, MergeRegionRequest, MergeRegionResponse, RegionRequest, RegionResponse, SplitRegionRequest,
+    SplitRegionResponse, TransferLeaderRequest, TransferLeaderResponse, region_request, region_response,
 };
 use braid_proto::queue_limits::RESERVE_PER_REGION;
 use braid_proto::service::BoxFuture;
@@ -126,6 +126,13 @@ impl RegionStore for Port {
     }
 
     async fn merge_region(&self, _: Request<MergeRegionRequest>) -> Result<Response<MergeRegionResponse>, Status> {
+        unreachable!("nobody asks here")
+    }
+
+    async fn check_connection(
+        &self,
+        _: Request<CheckConnectionRequest>,
+    ) -> Result<Response<CheckConnectionResponse>, Status> {
         unreachable!("nobody asks here")
     }
 

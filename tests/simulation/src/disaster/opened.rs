@@ -163,6 +163,10 @@ impl Disaster {
         let mut versions: Vec<&Metadata> = history.metadata[possible.clone()].iter().map(|it| &it.metadata).collect();
         // The next history may have begun before any key has changed.
         let later = histories[position + 1..].iter().filter(|later| later.begins_with(keys));
+        // An earlier history may have ended with these keys, and a restart may have taken it to the same revision. An operator who names only
+        // that revision has not said which history is meant.
+        let earlier = histories[..position].iter().filter(|it| claim.is_within_backup && it.keys_at(it.end()) == *keys);
+        versions.splice(..0, earlier.flat_map(|earlier| &earlier.metadata).map(|it| &it.metadata));
         versions.extend(later.flat_map(|later| &later.metadata).map(|it| &it.metadata));
         let attached: BTreeSet<i64> =
             keys.values().map(|kv| kv.lease).filter(|id| *id != 0 && ttl_of(*id) == LONG_TTL).collect();

@@ -15,12 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-<<<<<<<
 use braid_archive::manifest::{Manifest, Moment, Part, hex, is_hex};
-=======
-use braid_archive::manifest::{Manifest, Moment, Part, hex};
 use braid_archive::marks::Marks;
->>>>>>>
 use braid_archive::name::BackupName;
 use braid_archive::tail::Tail;
 use braid_command::client::CommandClient;
@@ -99,9 +95,13 @@ impl FullBackupContext {
         self.pace.took(bytes).await;
     }
 
-    /// Whether the cluster is known to have left the history in which it had reached `revision`.
-    async fn has_left(&self, then: &SourceHistory, revision: i64) -> Result<bool> {
-        let now = self.client.call_with_retry(async |session| destination_hold::mark(&session, revision).await).await?;
+    /// Whether the cluster is known to have left the history in which `backup` was begun.
+    async fn has_left(&self, then: &SourceHistory, backup: BackupName) -> Result<bool> {
+        let (client, revision) = (&self.client, backup.revision);
+        if client.call_with_retry(async |session| must_be(backup.cluster, &session).await).await? < revision {
+            return Ok(true);
+        }
+        let now = client.call_with_retry(async |session| destination_hold::mark(&session, revision).await).await?;
         Ok(then.id.is_some() && then.id != now.id || then.marks.contradict(&now.marks, revision))
     }
 }
@@ -222,14 +222,9 @@ async fn resume(context: &FullBackupContext, name: BackupName, files: &FileSizes
         Err(error) if !super::https::is_refused(&error) => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
     };
-<<<<<<<
-    let ResumeState { cuts, metadata, compacted, history_id } = serde_json::from_slice(&begun).context(BEGUN)?;
-    if !cuts.iter().all(|cut| is_hex(cut)) || context.has_left(history_id.as_ref()).await? {
-=======
     let ResumeState { cuts, metadata, compacted, history_id, marks } = serde_json::from_slice(&begun).context(BEGUN)?;
     let source = SourceHistory { id: history_id, marks };
-    if context.has_left(&source, name.revision).await? {
->>>>>>>
+    if !cuts.iter().all(|cut| is_hex(cut)) || context.has_left(&source, name).await? {
         return Ok(None);
     }
     let is_there = |part: &Part| files.get(&part.name) == Some(&part.bytes);
@@ -270,9 +265,8 @@ async fn write(context: &FullBackupContext, plan: FullBackupPlan, run: &str, wit
     all.extend(copy_parts(context, name, compacted, missing).await?);
     all.sort_by(|one, other| one.part.from.cmp(&other.part.from));
 
-    context.client.call_with_retry(async |session| must_be(name.cluster, &session).await).await?;
     ensure!(
-        !context.has_left(&source, name.revision).await?,
+        !context.has_left(&source, name).await?,
         "the cluster was recovered or rolled back while {} was being written: run the command again",
         context.destination.shown(name)
     );

@@ -29,9 +29,10 @@ pub fn differs(history_id: &str, manifest: &Manifest) -> bool {
 
 /// Why `backup` is known to have another history than the changes up to `done`, whose id is `history_id`; `None` if nothing shows that.
 pub fn difference(history_id: &str, done: &RestoreProgress, backup: &str, manifest: &Manifest) -> Option<String> {
+    let marks = Marks::from_wire(&done.marks);
     let cause = if differs(history_id, manifest) {
         "recovered or restored"
-    } else if Marks::from_wire(&done.marks).contradict(&manifest.marks, done.revision.max(done.sent)) {
+    } else if [done.revision, done.sent].into_iter().any(|revision| marks.contradict(&manifest.marks, revision)) {
         "rolled back"
     } else {
         return None;
@@ -184,6 +185,7 @@ mod tests {
         let at = |revision, sent| RestoreProgress { revision, sent, marks: vec![mark(1, 20)], ..Default::default() };
         let is_other = |done, (_, manifest): &super::super::Link| difference("", &done, "it", manifest).is_some();
         assert!(is_other(at(20, 20), &rolled_back) && is_other(at(10, 16), &rolled_back));
+        assert!(is_other(at(16, 20), &link(17, &[mark(1, 15), mark(3, 17)])), "it ends before what was sent");
         assert!(!is_other(at(20, 20), &continued) && !is_other(at(15, 15), &rolled_back));
         assert_eq!([continued, rolled_back].map(|next| unbroken("", &[lost.clone(), next])), [2, 1]);
     }
