@@ -95,6 +95,15 @@ impl DB {
         Ok(Self::over(DbBackend::Disk(files)))
     }
 
+    /// With `is_wanted`, each sync also records the table files, so that a missing one is noticed even without the manifest. That costs
+    /// time for each file.
+    pub fn with_recorded_tables(mut self, is_wanted: bool) -> Self {
+        if let DbBackend::Disk(files) = &mut self.backend {
+            files.records_tables = is_wanted;
+        }
+        self
+    }
+
     fn over(base: DbBackend) -> Self {
         let waits = DiskWaits::new(matches!(base, DbBackend::Disk(_)));
         Self {

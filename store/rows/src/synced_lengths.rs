@@ -14,7 +14,6 @@ use std::path::Path;
 use crc32c::crc32c;
 use parking_lot::Mutex;
 
-use crate::backend::DbBackend;
 use crate::wal::log_number;
 use crate::{DB, Error};
 
@@ -98,15 +97,6 @@ impl SyncedLengths {
 }
 
 impl DB {
-    /// With `is_wanted`, each sync also records the table files, so that a missing one is noticed even without the manifest. That costs
-    /// time for each file.
-    pub fn with_recorded_tables(mut self, is_wanted: bool) -> Self {
-        if let DbBackend::Disk(files) = &mut self.backend {
-            files.records_tables = is_wanted;
-        }
-        self
-    }
-
     /// Whether RocksDB has flushed or compacted since the last sync. Until the next one, [`crate::WalCheck`] does not cover that.
     pub fn has_unrecorded_files(&self) -> bool {
         // A sync that is in progress holds the lock.
