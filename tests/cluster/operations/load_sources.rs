@@ -38,7 +38,7 @@ fn lists_failed_comparisons_and_watches_are_traced_to_their_sources() {
         let load = ask(&client, "Load", "").ok()?["sources"].clone();
         (number(&find(&load["watches"], "name", "/app/pods/")?["keys"]) == 2).then_some(load)
     });
-    for (list, name, figure, least) in [("prefixes", "/app/", "keys", 2), ("keys", "/leader", "conflicts", 1)] {
+    for (list, name, figure, least) in [("prefixes", "/app/", "keys", 2), ("keys", "/guard", "conflicts", 1)] {
         assert!(find(&load[list], "name", name).is_some_and(|source| number(&source[figure]) >= least), "{load}");
     }
     // Each command has its own connection, but they count together.
