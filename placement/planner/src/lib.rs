@@ -249,7 +249,12 @@ impl Planner {
         self.map.form_copysets(self.config.replicas, |store| {
             has_copysets && !self.config.should_replace_store(store, now_ms)
         });
-        schedulers::load::gathering::update(&mut self.map, &self.config, self.paused.contains(&SchedulerKind::Leaders), now_ms);
+        schedulers::load::gathering::update(
+            &mut self.map,
+            &self.config,
+            self.paused.contains(&SchedulerKind::Leaders),
+            now_ms,
+        );
         schedulers::low_space::update_limits(&mut self.map, &self.config, now_ms);
         self.resume_moves(now_ms);
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
