@@ -116,7 +116,9 @@ impl Disaster {
             // The standby has something to read then.
             self.run_job("create", false).await?;
         }
-        self.bucket.set_outage(Some(outages[self.below(4) as usize]));
+        let outage = outages[self.below(4) as usize];
+        self.filling.borrow_mut().bucket_has_denied_reads |= matches!(outage, BucketOutage::ReadsDenied);
+        self.bucket.set_outage(Some(outage));
         let job = self.start_job("create");
         self.wait_up_to(8_000).await;
         self.bucket.set_outage(None);

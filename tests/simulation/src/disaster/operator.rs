@@ -43,6 +43,8 @@ pub struct Filling {
     pub has_other_history: bool,
     pub bucket_has_lost_files: bool,
     pub has_pruned: bool,
+    /// Whether the target may have met a backup that it was not allowed to read.
+    pub bucket_has_denied_reads: bool,
     /// The commands that were to open the target, and when the first of them began.
     pub attempts: Vec<Rc<Process>>,
     pub first_attempt: Duration,
@@ -174,11 +176,11 @@ impl Disaster {
             // A standby that was in the middle of a backup needs the rest of it.
             let is_expected = match flags {
                 "" => error.contains("--offline"),
-                // So does one that has seen a backup of which a file was lost or late, unless the operator names its revision.
+                // So does one that has seen a backup of which a file was lost, late or refused, unless the operator names its revision.
                 _ if error.contains("a later backup that it could not load") => {
                     let filling = self.filling.borrow();
                     let has_gap = filling.bucket_has_lost_files || filling.has_pruned || filling.has_other_history;
-                    has_gap || self.plan.replica_lag_ms.is_some()
+                    has_gap || filling.bucket_has_denied_reads || self.plan.replica_lag_ms.is_some()
                 }
                 _ => error.contains("has only some of the changes") || self.filling.borrow().has_other_history,
             };
