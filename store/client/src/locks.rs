@@ -354,6 +354,7 @@ impl TxnLocks {
             deferrable: part.deferrable && !self.is_urgent,
             last_agent: self.has_last_agent,
             returns_failed_txn: self.returns_failed_txn && matches!(how, LockWaitPolicy::Wait),
+            txn_timeout_ms: timeouts.step_ms,
             ..LockRequest::default()
         });
         let within = |range: &KeyRange| part.lies_in(range);

@@ -1,4 +1,4 @@
-//! No mix of hot keys is slower or less fair than locking all regions, which serves transactions in order of arrival.
+//! No mix of hot keys is slower or less fair than locking all regions, which serves the oldest transaction first.
 
 use braid_simulation::costs::hot_keys::{HotKeyMix, measure};
 use braid_simulation::subprocess;
@@ -9,8 +9,15 @@ fn mix(directories: u64, counter_every: u64, is_counter_lowest: bool) -> HotKeyM
 
 #[test]
 fn no_mix_of_hot_keys_is_slower_or_less_fair_than_locking_all_regions() {
-    let mixes =
-        [mix(1, 1, true), mix(2, 1, true), mix(3, 1, true), mix(6, 1, true), mix(3, 1, false), mix(1, 10, true)];
+    let mixes = [
+        mix(1, 1, true),
+        mix(2, 1, true),
+        mix(3, 1, true),
+        mix(6, 1, true),
+        mix(3, 1, false),
+        mix(1, 10, true),
+        mix(8, 1, true),
+    ];
     let runs: Vec<(u64, HotKeyMix)> = (1..).zip(mixes).collect();
     subprocess::each(&runs, |(seed, mix)| {
         let [served, baseline] = measure(seed, mix);
@@ -18,8 +25,8 @@ fn no_mix_of_hot_keys_is_slower_or_less_fair_than_locking_all_regions() {
         println!("{figures}");
         // A third commit for each turn on the hot key would leave about two thirds.
         assert!(served.commits_per_second >= 0.8 * baseline.commits_per_second, "{figures}");
-        // While the coordinators learn which keys are hot, a transaction may lose its place in the queue once.
-        assert!(served.longest <= baseline.longest * 5 / 2, "{figures}");
+        // While the coordinators learn which keys are hot, transactions are aborted. One that lost its place would take twice as long.
+        assert!(served.longest <= baseline.longest * 7 / 4, "{figures}");
     });
 }
 

@@ -33,6 +33,8 @@ struct Script {
     decision: Option<DecideResponse>,
     asked: Vec<String>,
     txns: Vec<TxnId>,
+    /// The age of the transaction at each lock request, as a store computes it.
+    ages_ms: Vec<u32>,
 }
 
 #[derive(Default)]
@@ -54,6 +56,7 @@ impl RegionService for Store {
                 let leases = if lock.attaches.is_empty() { String::new() } else { format!(" {:?}", lock.attaches) };
                 script.asked.push(format!("r{region} lock{how}{leases}"));
                 script.txns.push(lock.txn.expect("an id"));
+                script.ages_ms.push(lock.txn_timeout_ms.saturating_sub(request.timeout_ms));
                 let token = LockToken { region_id: region, term: 4 + script.elections, seq: script.txns.len() as u64 };
                 region_response::Result::Lock(match script.lines.pop_front().unwrap_or(ScriptedLockResponse::Locked) {
                     ScriptedLockResponse::Locked => LockResponse { token: Some(token), ..LockResponse::default() },
@@ -324,6 +327,17 @@ async fn who_would_change_nothing_gives_up_what_is_locked() {
     world.store.0.lock().lines.extend([ScriptedLockResponse::Locked, ScriptedLockResponse::Fails]);
     assert!(matches!(world.take().await, Err(AcquireLocksError::Again("compare"))));
     assert_eq!(world.asked(), ["r1 lock wait [7]", "r2 lock [7, 8]", "r1 release"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn transaction_keeps_its_age_across_attempts() {
+    let world = World::new([ScriptedLockResponse::Fails]);
+    let timeouts = Timeouts::of(&tonic::metadata::MetadataMap::new(), Duration::from_secs(7));
+    let parts = [part(1, "a", &[]), part(2, "n", &[])];
+    assert!(TxnLocks::take(&world.regions, &world.hints, &parts, timeouts).await.is_err());
+    tokio::time::advance(Duration::from_secs(2)).await;
+    assert!(TxnLocks::take(&world.regions, &world.hints, &parts, timeouts).await.is_ok());
+    assert_eq!(world.store.0.lock().ages_ms, [0, 2_000, 2_000]);
 }
 
 #[tokio::test]

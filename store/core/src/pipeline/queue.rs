@@ -6,6 +6,9 @@
 //! Two kinds of work delay nobody. Work is set aside while it needs a bound, which it needs only once, or while it waits for its turn
 //! to read the keys of a lease. Work that meets a lock is parked. When the lock is released, the work that waited for it is evaluated
 //! again, before everything that came later (rule M2). Of the transactions that wait to lock the same keys, only the first is woken.
+//!
+//! A lock request that waits counts as having arrived when its transaction began. So a transaction keeps its place if it is aborted, or has
+//! to queue a second time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -65,18 +68,23 @@ enum ParkPriority {
     /// The decision of a last agent. It holds locks elsewhere, and takes none here.
     Decision,
     Normal,
-    /// The first lock of a transaction that is close to its deadline. In order of arrival, an overloaded key would go only to
+    /// The first lock of a transaction that is close to its deadline. In order of age, an overloaded key would go only to
     /// transactions that time out before they commit.
     Late,
 }
 
-/// Orders parked work by priority, then by arrival.
+/// Orders parked work by priority, then by age, then by arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ParkPosition(ParkPriority, u64);
+pub struct ParkPosition {
+    priority: ParkPriority,
+    /// When the work was first parked, or when the transaction of a waiting lock request began. That may be before this clock's origin.
+    since_ms: i64,
+    arrival: u64,
+}
 
 impl ParkPosition {
     /// Of work that was never parked.
-    const NEW: Self = Self(ParkPriority::Normal, u64::MAX);
+    const NEW: Self = Self { priority: ParkPriority::Normal, since_ms: i64::MAX, arrival: u64::MAX };
 }
 
 /// Work that waits for locks to be released.
@@ -209,18 +217,30 @@ impl<R> CommandQueue<R> {
         true
     }
 
+    /// The position that `queued` has, or would get if it were parked now. A lock request may wait only for work before this position.
+    /// Otherwise two parked requests could wait for each other.
+    pub fn position_of(&self, queued: &QueuedCommand<R>) -> ParkPosition {
+        if queued.position != ParkPosition::NEW {
+            return queued.position;
+        }
+        let (priority, age_ms) = match &queued.command {
+            Command::LastAgent(_) => (ParkPriority::Decision, 0),
+            Command::Lock(lock) if lock.wait => {
+                (ParkPriority::Normal, lock.txn_timeout_ms.saturating_sub(lock.timeout_ms))
+            }
+            _ => (ParkPriority::Normal, 0),
+        };
+        ParkPosition { priority, since_ms: self.now_ms as i64 - i64::from(age_ms), arrival: self.arrivals }
+    }
+
     /// Parks work until a lock that blocks its `accesses` is released.
     pub fn park(&mut self, mut queued: QueuedCommand<R>, accesses: Vec<(KeyRange, bool)>) {
         if queued.position == ParkPosition::NEW {
+            queued.position = self.position_of(&queued);
             self.arrivals += 1;
-            let priority = if matches!(queued.command, Command::LastAgent(_)) {
-                ParkPriority::Decision
-            } else {
-                ParkPriority::Normal
-            };
-            queued.position = ParkPosition(priority, self.arrivals);
             if let Some(lock) = first_lock(&queued.command).filter(|lock| lock.timeout_ms > 0) {
-                queued.late_at_ms = self.now_ms + u64::from(lock.timeout_ms - (lock.timeout_ms / 3).min(COMMIT_MS));
+                let commit_ms = (lock.txn_timeout_ms.max(lock.timeout_ms) / 3).min(COMMIT_MS);
+                queued.late_at_ms = self.now_ms + u64::from(lock.timeout_ms.saturating_sub(commit_ms));
             }
         }
         let at = self.parked.partition_point(|parked| parked.queued.position < queued.position);
@@ -292,7 +312,7 @@ impl<R> CommandQueue<R> {
     fn demote_late(&mut self) -> Vec<KeyRange> {
         let mut keys = Vec::new();
         for parked in self.parked.iter_mut().filter(|parked| parked.queued.late_at_ms <= self.now_ms) {
-            (parked.queued.position.0, parked.queued.late_at_ms) = (ParkPriority::Late, u64::MAX);
+            (parked.queued.position.priority, parked.queued.late_at_ms) = (ParkPriority::Late, u64::MAX);
             keys.extend(parked.keys());
         }
         if !keys.is_empty() {

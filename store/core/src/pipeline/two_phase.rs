@@ -222,6 +222,7 @@ impl<R, W> Pipeline<R, W> {
 /// Evaluation of the queue.
 impl<R, W> Evaluator<'_, R, W> {
     pub fn evaluate_two_phase(&mut self, head: QueuedCommand<R>) -> Result<(), Damaged> {
+        let position = self.leader_state.queue.position_of(&head);
         let QueuedCommand { to, command, .. } = head;
         match command {
             Command::Evaluate(_) | Command::Lease(_) | Command::Restore(_) | Command::Load(_) => {
@@ -231,7 +232,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 let wanted = wanted(&request);
                 let LeaderState { barrier, locks, .. } = &mut *self.leader_state;
                 let passed = barrier.take_if(|barrier| barrier.allows_lock(&request, &wanted, locks));
-                let may_lock = self.may_lock(to.as_ref(), head.position, &request, &wanted, passed.as_ref());
+                let may_lock = self.may_lock(to.as_ref(), position, &request, &wanted, passed.as_ref());
                 self.leader_state.barrier = self.leader_state.barrier.take().or(passed);
                 match may_lock {
                     LockAdmission::Grant => self.lock(to, request, &wanted, head.was_parked)?,

@@ -13,6 +13,7 @@ use crate::eval::RECORDS_READ_MAX;
 use crate::pipeline::two_phase::{DELETE_CHUNK_KEYS, OVERDUE_TICKS};
 use crate::placeholder::OWN;
 
+mod age;
 mod barriers;
 mod batching;
 mod bounds;

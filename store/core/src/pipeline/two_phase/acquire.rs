@@ -1,8 +1,8 @@
 //! Locks keys of a region for transactions over several regions: which requests wait, which get a conflict, and what a response contains
 //! (rules M2, M5).
 //!
-//! There are two kinds of lock requests. Some wait, in order of arrival, and are evaluated again when a lock ends. The others are answered
-//! at once, with one exception: they also wait if everything in their way belongs to transactions that have happened. Such locks end
+//! There are two kinds of lock requests. Some wait, oldest transaction first, and are evaluated again when a lock ends. The others are
+//! answered at once, with one exception: they also wait if everything in their way belongs to transactions that have happened. Such locks end
 //! without any further action, so waiting for them cannot cause a deadlock, no matter which other locks the waiting transaction holds.
 //!
 //! A lock may last, because its primary is lost or it wipes many keys. It must delay only those that need its keys. So only the first lock
