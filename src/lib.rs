@@ -78,12 +78,7 @@ fn start(cli: Cli) -> Result<ExitCode> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if cli.command.process().is_some() {
         // Only workers park. `on_thread_start` would also register the threads for blocking work.
-        let turns = std::sync::Arc::new(braid_world::write_turns::WriteTurns::default());
-        let parking = std::sync::Arc::clone(&turns);
-        builder.on_thread_unpark(move || turns.on_unpark()).on_thread_park(move || {
-            braid_world::cpu_saturation::register_thread();
-            parking.on_park();
-        });
+        builder.on_thread_park(braid_world::cpu_saturation::register_thread);
     }
     let runtime = builder
         .worker_threads(threads::for_requests(&cli.command, threads::cores()))

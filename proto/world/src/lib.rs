@@ -17,4 +17,3 @@ pub mod resource_limits;
 pub mod rules;
 pub mod usage;
 pub mod world;
-pub mod write_turns;

@@ -6,9 +6,6 @@
 //!
 //! The same threads carry raft's messages, the sequencer's answers and keep-alives. So connections that always have more to do take turns,
 //! and between two such turns everything else runs. Otherwise each step of those would wait for all busy connections.
-//!
-//! Responses from many stores wake a connection one by one. So in a saturated process, a connection whose requests overlap waits for a
-//! [write turn](write_turns) after a wake-up, and then finds more of them.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -18,7 +15,6 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use braid_world::batch;
-use braid_world::write_turns::{self, WriteTurn};
 use futures::stream::FuturesUnordered;
 use futures::task::AtomicWaker;
 use futures::{FutureExt as _, StreamExt as _};
@@ -36,24 +32,8 @@ const POLL_TIME_MAX: Duration = Duration::from_millis(2);
 const REQUESTS_TIME_MAX: Duration = Duration::from_millis(5);
 /// It reads the clock after every so many of them.
 const REQUESTS_PER_CHECK: usize = 4;
-/// A connection waits for write turns only if this many of its requests overlap. Idle watches and keep-alive streams do not count.
-const OVERLAP_MIN: usize = 4;
-/// For how long it does, after such a request has ended.
-const OVERLAP_LASTS: Duration = Duration::from_millis(50);
 
 type SpawnedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
-
-/// A future that ends with its number, which shows how many others were spawned while it ran.
-struct NumberedFuture(SpawnedFuture, usize);
-
-impl Future for NumberedFuture {
-    type Output = usize;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<usize> {
-        let number = self.1;
-        self.0.as_mut().poll(context).map(|()| number)
-    }
-}
 
 /// Runs the futures that a connection spawns. It is passed to the connection as its executor. Futures are spawned while the connection is
 /// polled, and run as part of [`Self::run`].
@@ -84,22 +64,12 @@ impl ConnectionExecutor {
     /// connections.
     pub async fn run<T>(self, turns: &Semaphore, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
-        let mut works = FuturesUnordered::<NumberedFuture>::new();
-        let (mut last_number, mut overlaps_until) = (0, Instant::now());
+        let mut works = FuturesUnordered::<SpawnedFuture>::new();
         let mut marker = Weak::new();
         let wake_flags = Arc::new(WakeFlags::default());
         let [works_waker, connection_waker] = [WORKS, CONNECTION]
             .map(|whose| Waker::from(Arc::new(FlagWaker { wake_flags: Arc::clone(&wake_flags), whose })));
-        let mut was_waiting = false;
-        let mut write_turn: Option<WriteTurn> = None;
         let mut turn = |outer: &mut Context<'_>| {
-            if std::mem::take(&mut was_waiting) && works.len() >= OVERLAP_MIN && Instant::now() < overlaps_until {
-                write_turn = write_turns::turn();
-            }
-            if let Some(pending) = &mut write_turn {
-                _ = std::task::ready!(pending.poll_unpin(outer));
-                write_turn = None;
-            }
             wake_flags.begin(outer.waker());
             let (begun, mut fresh) = (Instant::now(), false);
             for _ in 0..ROUNDS_MAX {
@@ -108,10 +78,7 @@ impl ConnectionExecutor {
                     let context = &mut Context::from_waker(&works_waker);
                     batch::run(|| {
                         let mut ended = 0;
-                        while let Poll::Ready(Some(number)) = works.poll_next_unpin(context) {
-                            if last_number >= number + (OVERLAP_MIN - 1) {
-                                overlaps_until = begun + OVERLAP_LASTS;
-                            }
+                        while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {
                             ended += 1;
                             if ended % REQUESTS_PER_CHECK == 0 && begun.elapsed() >= REQUESTS_TIME_MAX {
                                 is_cut_short = true;
@@ -126,10 +93,7 @@ impl ConnectionExecutor {
                     // Requests are polled in the order of their wake-ups, so this runs after all that are ready now.
                     let has_caught_up = Arc::new(Arc::clone(&self.has_caught_up));
                     marker = Arc::downgrade(&has_caught_up);
-                    works.push(NumberedFuture(
-                        Box::pin(async move { has_caught_up.store(true, Ordering::Relaxed) }),
-                        last_number,
-                    ));
+                    works.push(Box::pin(async move { has_caught_up.store(true, Ordering::Relaxed) }));
                 }
                 if wake_flags.was_raised(CONNECTION)
                     && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_waker))
@@ -138,13 +102,9 @@ impl ConnectionExecutor {
                 }
                 let mut spawned = self.spawned.lock();
                 fresh = !spawned.is_empty();
-                for work in spawned.drain(..) {
-                    last_number += 1;
-                    works.push(NumberedFuture(work, last_number));
-                }
+                works.extend(spawned.drain(..));
                 drop(spawned);
                 if !fresh && wake_flags.end() {
-                    was_waiting = true;
                     return Poll::Pending;
                 }
                 if begun.elapsed() >= POLL_TIME_MAX {
@@ -262,25 +222,6 @@ mod tests {
         };
         assert_eq!(executor.clone().run(&TURNS, connection).await, [0, 1, 2]);
         assert!(ended.await.is_err(), "dropped with the connection");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn saturated_process_delays_only_connections_whose_requests_overlap() {
-        let turns = Arc::new(write_turns::WriteTurns::default());
-        turns.on_park();
-        turns.on_unpark();
-        for (at_once, expected) in [(1, Duration::ZERO), (OVERLAP_MIN, write_turns::WAIT_MAX)] {
-            let executor = ConnectionExecutor::default();
-            let connection = async {
-                // Idle watches.
-                (0..2 * OVERLAP_MIN).for_each(|_| executor.execute(std::future::pending()));
-                (0..at_once).for_each(|_| executor.execute(async {}));
-                let due = Instant::now() + OVERLAP_LASTS / 2;
-                tokio::time::sleep_until(due).await;
-                due.elapsed()
-            };
-            assert_eq!(executor.clone().run(&TURNS, connection).await, expected);
-        }
     }
 
     /// Threads wake the task while it runs, while it waits, and right before that. No wake-up is lost.

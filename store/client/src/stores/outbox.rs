@@ -43,8 +43,6 @@ use crate::region_health::OutageTracker;
 use crate::trace;
 
 const FRAME_REQUESTS_MAX: usize = 512;
-/// A frame with this many requests gains too little from more.
-const FRAME_REQUESTS_ENOUGH: usize = 32;
 /// A frame that has reached this many bytes gets no more requests. A single request may exceed it.
 const FRAME_BYTES: usize = 1 << 20;
 /// Larger requests are rejected here. Stores accept frames of 64 MiB or more, and end the connection at a larger one, with all requests on
@@ -169,8 +167,6 @@ struct RequestOutboxState {
     writer: Option<Waker>,
     /// The store has sent something since [`RequestOutbox::is_quiet`] was last called.
     has_received: bool,
-    /// The last frame was full, and left requests waiting.
-    has_backlog: bool,
     /// The next frame asks for a sign of life.
     needs_ping: bool,
     /// The task that monitors the store, if it is waiting because the store owes nothing.
@@ -241,15 +237,6 @@ impl RequestOutbox {
     /// How many connections have ended. The next connection passes this number when it asks for frames.
     pub fn ended(&self) -> u64 {
         self.state.lock().ended
-    }
-
-    /// Whether the next frame is worth delaying: it is small, and other requests are in progress, so more are likely to come.
-    pub fn may_grow(&self) -> bool {
-        let state = self.state.lock();
-        (1..FRAME_REQUESTS_ENOUGH).contains(&state.waiting.len())
-            && !state.sent.is_empty()
-            && !state.needs_ping
-            && !state.has_backlog
     }
 
     /// Returns the contents of the next frame, which is never empty. `None`: the connection that asks has ended.
@@ -504,7 +491,6 @@ impl RequestOutboxState {
             self.places.extend(place.map(|place| (self.last_id, place)));
             requests.push(TaggedRequest { id: self.last_id, request: Some(request) });
         }
-        self.has_backlog = !self.waiting.is_empty();
         FrameContents {
             requests,
             unwanted: std::mem::take(&mut self.unwanted),

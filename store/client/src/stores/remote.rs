@@ -3,7 +3,7 @@
 //!
 //! 1. A task connects, and opens the stream with an empty frame. The store's answer to that proves that it is the right store.
 //! 2. The connection's own task then writes frames from the [`RequestOutbox`], and this task passes the answers on. Large answers arrive in
-//!    pieces, so that small ones do not wait behind them. In a saturated process, a small frame waits for its [turn](write_turns).
+//!    pieces, so that small ones do not wait behind them.
 //! 3. If the store owes answers and sends nothing, it is asked for a sign of life. If the pool then finds it unresponsive, callers are
 //!    notified within half a second, and can send requests that may be repeated to other stores.
 //! 4. If the connection ends, all requests in progress get an answer that says so. It also ends if HTTP/2 pings are not answered, or if the
@@ -33,7 +33,6 @@ use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, Unknown, refusal};
 use braid_world::backoff::Backoff;
 use braid_world::world;
-use braid_world::write_turns::{self, WriteTurn};
 use futures::Stream;
 use parking_lot::Mutex;
 use tokio::sync::oneshot::{self, error::RecvError};
@@ -402,7 +401,6 @@ impl StoreConnectionState {
             peer: peer.clone(),
             connection: self.outbox.ended(),
             greeted: false,
-            turn: None,
         };
         let mut request = tonic::Request::new(frames);
         request.metadata_mut().insert(connection::ACCEPTS_DRAIN_KEY, 1_u64.into());
@@ -434,20 +432,12 @@ struct RequestFrameStream {
     /// The outbox's number for this connection.
     connection: u64,
     greeted: bool,
-    turn: Option<WriteTurn>,
 }
 
 impl Stream for RequestFrameStream {
     type Item = RequestFrame;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<RequestFrame>> {
-        if self.turn.is_none() && self.greeted && self.state.outbox.may_grow() {
-            self.turn = write_turns::turn();
-        }
-        if let Some(turn) = &mut self.turn {
-            _ = std::task::ready!(Pin::new(turn).poll(context));
-            self.turn = None;
-        }
         let next = match self.greeted {
             true => std::task::ready!(self.state.outbox.poll_frame(self.connection, context)),
             false => Some(FrameContents::default()),

@@ -50,27 +50,6 @@ fn reason(answer: IncomingResponse) -> refusal::Reason {
 }
 
 #[test]
-fn only_a_small_frame_behind_requests_in_progress_may_wait() {
-    let outbox = RequestOutbox::default();
-    outbox.open();
-    let mut answers = vec![outbox.push(request(1))];
-    assert!(!outbox.may_grow(), "a lone request");
-    assert!(frame(&outbox).is_some() && !outbox.may_grow(), "nothing waits");
-    answers.push(outbox.push(request(2)));
-    assert!(outbox.may_grow());
-    outbox.request_ping();
-    assert!(!outbox.may_grow(), "the store may be unresponsive");
-    assert!(frame(&outbox).is_some());
-    answers.extend((0..FRAME_REQUESTS_ENOUGH).map(|_| outbox.push(request(3))));
-    assert!(!outbox.may_grow(), "the frame is large enough");
-    assert!(frame(&outbox).is_some());
-    let put = PutRequest { value: vec![0; FRAME_BYTES].into(), ..PutRequest::default() };
-    let large = RegionRequest { op: Some(region_request::Op::Put(put)), ..request(4) };
-    answers.extend((0..2).map(|_| outbox.push(large.clone())));
-    assert!(frame(&outbox).is_some() && !outbox.may_grow(), "the rest of a full frame follows at once");
-}
-
-#[test]
 fn one_frame_carries_all_that_waits_and_answers_find_their_requests() {
     let outbox = RequestOutbox::default();
     outbox.open();
