@@ -34,6 +34,8 @@ const NEARLY_FULL_SHARE: u64 = 8;
 /// After a round that has freed less than that, a prefix rests for so many times its duration. Meanwhile one that accepts puts gets no
 /// round: its history is not compacted yet. Afterwards a blocked one gets a round for a new floor even without history, which RocksDB may
 /// have dropped before it was measured.
+///
+/// A prefix's first round begins no rest. That round often precedes the compaction with which an operator reacts to the warning.
 const REST: u32 = 100;
 /// The pause between checks of a blocked prefix. It grows while nothing is freed.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(24 * 3_600));
@@ -86,7 +88,7 @@ struct PrefixState {
     scanned_for: i64,
     /// The compaction boundary and its floor at the last check.
     checked: (i64, i64),
-    /// Whether the floor has risen during a rest.
+    /// Whether the floor has risen during a round or a rest.
     has_new_floor: bool,
     /// Bytes of its history and of its live records, as last measured.
     sizes: [u64; 2],
@@ -100,6 +102,7 @@ struct PrefixState {
     backoff: Backoff,
     /// See [`REST`].
     rests_until: Option<Instant>,
+    has_had_round: bool,
 }
 
 struct AtLimit {
@@ -120,7 +123,9 @@ enum Reclamation {
 }
 
 struct Round {
+    /// When its first job was taken, or now. The wait for the store's turn costs nothing, so it must not lengthen the rest.
     begun: Instant,
+    has_taken_job: bool,
     bytes_before: u64,
     /// It has replaced a round that a new floor has overtaken. It is not replaced itself, or a long one might never end.
     is_restart: bool,
@@ -168,12 +173,19 @@ impl PrefixGc {
     /// The next range to compact. Blocked prefixes come first, then those at their limits, and small ones do not wait for large ones.
     pub fn take_job(&mut self) -> Option<DataRange> {
         let busy = self.prefixes.values_mut().filter(|state| !state.jobs.is_empty());
-        busy.min_by_key(|state| (!state.is_blocked, state.at_limit.is_none(), state.jobs.len()))?.jobs.pop()
+        let state = busy.min_by_key(|state| (!state.is_blocked, state.at_limit.is_none(), state.jobs.len()))?;
+        if let Some(round) = &mut state.round {
+            round.has_taken_job = true;
+        }
+        state.jobs.pop()
     }
 
     /// Ends the rounds that are done, and begins those that are due. Blocks on the disk.
     pub fn find_work(&mut self, db: &DB, boundary: &CompactionBoundary, now: Instant) -> Result<(), ReclaimError> {
         for state in self.prefixes.values_mut() {
+            if let Some(round) = state.round.as_mut().filter(|round| !round.has_taken_job) {
+                round.begun = now;
+            }
             state.maybe_end_round(db, now);
             state.maybe_end_waiting(boundary, self.reachable);
         }
@@ -196,14 +208,15 @@ impl PrefixGc {
             if state.needs_round(now) {
                 let parts = slices.iter().flat_map(|slice| state.ranges.iter().filter_map(|own| common(slice, own)));
                 state.jobs = parts.filter(|part| ranges::bytes(db, part) > 0).collect();
-                state.round =
-                    Some(Round { begun: now, bytes_before: state.bytes(), is_restart: state.round.is_some() });
+                let (bytes_before, is_restart) = (state.bytes(), state.round.is_some());
+                state.round = Some(Round { begun: now, has_taken_job: false, bytes_before, is_restart });
+                state.has_new_floor = false;
                 state.advance(Reclamation::Due, Reclamation::Running);
             } else if state.is_retry(now) {
                 state.retry_at = Some(now + state.backoff.advance());
             }
-            // A rise that meets a rest gets its round afterwards.
-            state.has_new_floor &= state.round.is_none() && !state.has_rested(now);
+            // A rise that meets a round or a rest gets its own round afterwards.
+            state.has_new_floor &= !state.has_rested(now);
         }
         Ok(())
     }
@@ -244,6 +257,7 @@ impl PrefixState {
             retry_at: None,
             backoff: RETRY,
             rests_until: None,
+            has_had_round: false,
         }
     }
 
@@ -340,7 +354,8 @@ impl PrefixState {
             self.backoff = RETRY;
         }
         self.retry_at = Some(now + self.backoff.advance().max(took));
-        self.rests_until = (freed <= bytes_before / NEARLY_FULL_SHARE).then(|| now + took * REST);
+        let is_first = !std::mem::replace(&mut self.has_had_round, true);
+        self.rests_until = (!is_first && freed <= bytes_before / NEARLY_FULL_SHARE).then(|| now + took * REST);
     }
 }
 

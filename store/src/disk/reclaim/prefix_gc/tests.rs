@@ -239,3 +239,41 @@ fn a_nearly_full_prefix_rests_if_its_history_is_not_compacted() {
     store.work_after(2 * u64::from(REST));
     assert_eq!(store.values(TENANT), 5, "a floor that rises during a rest gets its round afterwards");
 }
+
+#[test]
+fn a_futile_first_round_does_not_delay_the_round_for_the_next_compaction() {
+    let mut store = SharedStore::open();
+    (0..10).for_each(|key| store.supersede(&format!("{TENANT}{key}"), 9));
+    store.set_state(false);
+    store.boundary.raise(5).unwrap();
+    assert_eq!((store.work_after(0), store.values(TENANT)), (2, 20), "its history is not compacted");
+    store.boundary.raise(9).unwrap();
+    assert_eq!((store.work_after(0), store.values(TENANT)), (2, 10));
+}
+
+#[test]
+fn the_wait_for_the_turn_of_the_store_does_not_lengthen_a_rest() {
+    let mut store = SharedStore::open();
+    store.set_state(false);
+    store.delete(0..5, 9);
+    store.boundary.raise(5).unwrap();
+    store.work_after(0);
+    store.boundary.raise(6).unwrap();
+    store.reclaimer.prefixes.find_work(&store.db, &store.boundary, store.now).expect("readable");
+    assert_eq!(store.work_after(12), 2, "this round frees nothing");
+
+    store.boundary.raise(9).unwrap();
+    assert_eq!(store.work_after(0), 0);
+    store.work_after(2 * u64::from(REST));
+    assert_eq!(store.values(TENANT), 5);
+}
+
+#[test]
+fn a_floor_that_rises_during_the_round_of_a_blocked_prefix_without_history_gets_its_round() {
+    let mut store = SharedStore::open();
+    store.set_state(true);
+    store.reclaimer.prefixes.find_work(&store.db, &store.boundary, store.now).expect("readable");
+    store.boundary.raise(5).unwrap();
+    assert_eq!(store.work_after(0), 2, "its live records, in two rounds");
+    assert_eq!(store.work_after(3_600), 0);
+}
