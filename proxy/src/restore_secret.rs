@@ -70,10 +70,18 @@ pub async fn protected_restore(
 
 /// Whether a request has the secret of the migration that fills the cluster. That command also uses alarms and the member list.
 pub async fn is_from_migration(context: &ProxyContext, metadata: &MetadataMap) -> Result<bool, Status> {
+    Ok(restore_of_caller(context, metadata).await?.is_some_and(|checkpoint| checkpoint.is_migration))
+}
+
+/// The checkpoint of the restore that fills the cluster, if a request has that restore's secret.
+pub async fn restore_of_caller(
+    context: &ProxyContext,
+    metadata: &MetadataMap,
+) -> Result<Option<RestoreCheckpoint>, Status> {
     let secret = SecretDigest::of(metadata)?;
     if secret.0.is_empty() {
-        return Ok(false);
+        return Ok(None);
     }
     let restore = Box::pin(protected_restore(context, context.timeouts(metadata))).await?;
-    Ok(restore.is_some_and(|checkpoint| secret.must_protect(&checkpoint).is_ok()))
+    Ok(restore.filter(|checkpoint| checkpoint.secret_digest == secret.0))
 }

@@ -157,7 +157,12 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        self.context.require_root(&request).await?;
+        // The command that fills a standby compares it with the hashes of the backups, and has no login.
+        if restore_secret::restore_of_caller(&self.context, request.metadata()).await?.is_some() {
+            audit::request(request.get_ref());
+        } else {
+            self.context.require_root(&request).await?;
+        }
         let (metadata, _, request) = request.into_parts();
         let mut response = hash_kv::hash_kv(&self.context, request, &metadata).await?;
         response.header = self.context.complete_header(response.header);

@@ -9,8 +9,9 @@ use braid_proto::admin::RESTORE_SECRET;
 use braid_proto::error::USER_EMPTY;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{
-    AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest, AuthenticateRequest, RangeRequest,
+    AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest, AuthenticateRequest, HashKvRequest, RangeRequest,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::archival_client::ArchivalClient;
@@ -300,6 +301,27 @@ fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
     });
     says(&mut command(&["restore", &dest, "--offline", "--user=root:new", "--endpoints", &url]));
     assert_eq!(Etcdctl::of(&standby).lines(&["--user=root:new", "get", "key", "--print-value-only"]), ["new"]);
+}
+
+#[test]
+fn standby_of_a_cluster_with_users_is_hashed_with_the_secret_instead_of_a_login() {
+    let [primary, standby] = [(); 2].map(|()| TestCluster::dev(&["--bcrypt-cost", "4"]));
+    let (server, dest, url) = (Etcdctl::of(&primary), primary.path("backups"), standby.endpoints[0].clone());
+    server.put("key", "value");
+    for words in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        server.lines(&words.split(' ').collect::<Vec<_>>());
+    }
+    says(&mut command(&["backup", "create", &dest, "--user=root:secret", "--endpoints", &primary.endpoints[0]]));
+    let follow = texts(&["restore", &dest, "--follow", "--endpoints", &url]);
+    let follow = ChildProcess::start(spec(Path::new(&standby.path("")), "follow", follow)).expect("it starts");
+    wait_for("the comparison", || follow.log_tail(200).contains("the keys have the hash of").then_some(()));
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let mut maintenance = MaintenanceClient::connect(url).await.expect("a connection");
+        for request in [Request::new(HashKvRequest::default()), with("b", HashKvRequest::default())] {
+            let status = maintenance.hash_kv(request).await.expect_err("it lacks the secret");
+            assert_eq!(status.message(), USER_EMPTY.message);
+        }
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

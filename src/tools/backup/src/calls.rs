@@ -16,7 +16,7 @@ use braid_proto::pb::RestoredLease;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 /// A watch over all keys. Large responses arrive in fragments.
 pub struct WatchAll {
@@ -61,11 +61,15 @@ impl WatchAll {
     }
 }
 
-/// The hash of the cluster's keys at `revision`; `None` if it is compacted.
-pub async fn hash(client: &CommandClient, revision: i64) -> Result<Option<u32>> {
+/// The hash of the cluster's keys at `revision`; `None` if it is compacted. `request` adds the caller's credentials.
+pub async fn hash(
+    client: &CommandClient,
+    revision: i64,
+    request: impl Fn(&EndpointSession, HashKvRequest) -> Request<HashKvRequest>,
+) -> Result<Option<u32>> {
     let asked = client.call_with_retry(async |session| {
         let mut maintenance = MaintenanceClient::new(session.channel.clone());
-        match maintenance.hash_kv(session.request(HashKvRequest { revision })).await {
+        match maintenance.hash_kv(request(&session, HashKvRequest { revision })).await {
             Ok(response) => Ok(Some(response.into_inner().hash)),
             Err(status) if status.message() == error::COMPACTED.message => Ok(None),
             Err(status) => Err(status),

@@ -19,7 +19,7 @@ use braid_archive::manifest::{Manifest, Moment, Part, hex, is_hex};
 use braid_archive::marks::Marks;
 use braid_archive::name::BackupName;
 use braid_archive::tail::Tail;
-use braid_command::client::CommandClient;
+use braid_command::client::{CommandClient, EndpointSession};
 use braid_command::progress;
 use braid_common::range_hash::{RangeHash, never_zero};
 use braid_world::rate_limiter::ByteRateLimiter;
@@ -274,7 +274,8 @@ async fn write(context: &FullBackupContext, plan: FullBackupPlan, run: &str, wit
     let hash = all.iter().map(FinishedPart::hash).fold(RangeHash::default(), RangeHash::then).crc;
     if with_hash && reuses_parts {
         let _bar = progress::waiting("comparing the resumed backup with the cluster");
-        if calls::hash(&context.client, name.revision).await?.is_some_and(|real| never_zero(real) != never_zero(hash)) {
+        let real = calls::hash(&context.client, name.revision, EndpointSession::request).await?;
+        if real.is_some_and(|real| never_zero(real) != never_zero(hash)) {
             return Err(HashMismatch.into());
         }
     }

@@ -52,7 +52,7 @@ async fn check(target: &RestoreTarget, destination: &Destination, here: Reached)
     let shown = destination.shown(full);
     let hash = async || {
         sleep(SETTLE).await;
-        calls::hash(&target.client, full.revision).await
+        calls::hash(&target.client, full.revision, |session, message| target.request(session, message)).await
     };
     let found = retry(&hash).await;
     target.needs_history.set(false);
