@@ -2,17 +2,21 @@
 //!
 //! A hold comes before everything else that is done with a request. Afterwards the request is served or rejected as if it had just arrived,
 //! so to the protocol it is only a delay in the network.
+//!
+//! Held requests are charged to the [memory budget](braid_common::budget). A hold only saves time, so there is none while memory is tight:
+//! the request is rejected at once, and its caller backs off.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::budget::UNCOUNTED_BYTES;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::RegionId;
 use braid_proto::pb::RegionEpoch;
 use braid_store_core::epoch;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::RegionRegistry;
@@ -22,10 +26,8 @@ use crate::region::RegionPeer;
 const HOLD_MAX: Duration = Duration::from_millis(100);
 /// Requests with less time left are not held.
 const TIMEOUT_MIN: Duration = Duration::from_millis(20);
-/// What a store holds at a time. Further requests are rejected at once, and their callers back off.
-const HELD_BYTES_MAX: usize = 16 << 20;
-/// What each request counts in addition to its encoded size.
-const OVERHEAD_BYTES: usize = 2 << 10;
+/// What each request is charged in addition to its encoded size. The budget would ignore less.
+const OVERHEAD_BYTES: usize = UNCOUNTED_BYTES;
 
 /// The region whose leader a request needs.
 #[derive(Clone, Copy)]
@@ -45,17 +47,11 @@ impl AwaitedLeader {
     }
 }
 
+#[derive(Default)]
 pub(super) struct HeldRequests {
-    bytes: Arc<Semaphore>,
     /// Children of splits that are not open yet: at most one for each apply thread.
     children: Mutex<BTreeSet<RegionId>>,
     opened: Notify,
-}
-
-impl Default for HeldRequests {
-    fn default() -> Self {
-        Self { bytes: Arc::new(Semaphore::new(HELD_BYTES_MAX)), children: Mutex::default(), opened: Notify::new() }
-    }
 }
 
 impl HeldRequests {
@@ -85,15 +81,15 @@ impl RegionRegistry {
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
         let is_pending = self.holds.is_splitting_off(awaited.region)
             || self.get(awaited.region).is_some_and(|peer| awaited.is_pending_at(&peer));
-        if !is_pending || timeout < TIMEOUT_MIN {
+        let budget = self.context().cluster.budget();
+        if !is_pending || timeout < TIMEOUT_MIN || budget.is_tight() {
             return None;
         }
-        let bytes = u32::try_from(bytes + OVERHEAD_BYTES).ok()?;
-        let permit = Arc::clone(&self.holds.bytes).try_acquire_many_owned(bytes).ok()?;
+        let charge = budget.try_take(bytes + OVERHEAD_BYTES)?;
         let (regions, deadline) = (Arc::clone(self), Instant::now() + plus_round_trips(HOLD_MAX).min(timeout / 2));
         Some(async move {
             _ = timeout_at(deadline, regions.await_leader(awaited)).await;
-            drop(permit);
+            drop(charge);
         })
     }
 

@@ -58,9 +58,12 @@ async fn holds_at_a_frozen_region_are_bounded_and_spare_what_the_merge_needs() {
     let hold = |awaited, bytes| store.regions.hold(awaited, bytes, TIMEOUT);
     assert!(hold(AwaitedLeader { waits_for_merge: false, ..FIRST }, 0).is_none());
     assert!(hold(AwaitedLeader { epoch: RegionEpoch::default(), ..FIRST }, 0).is_none());
-    let large = hold(FIRST, HELD_BYTES_MAX - OVERHEAD_BYTES).expect("it fits");
-    assert!(hold(FIRST, 0).is_none());
+    let budget = store.regions.context().cluster.budget().clone();
+    assert!(hold(FIRST, budget.limit()).is_none());
+    let large = hold(FIRST, budget.limit() / 2).expect("it fits");
+    assert!(hold(FIRST, 0).is_none(), "memory is tight");
     large.await;
+    assert!(hold(FIRST, 0).is_some_and(|_small| budget.held() >= OVERHEAD_BYTES), "even a small one is charged");
     let put = store.put(1, "k", 1);
     peer.thaw();
     assert!(matches!(put.await.result, Some(Answer::Put(_))));
