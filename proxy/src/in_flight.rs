@@ -1,7 +1,8 @@
 //! Charges the calls, streams and watches of clients to the [memory budget](braid_common::budget), and gives each connection its share.
 //!
-//! A connection's streams and watches may take twice as much memory as they leave to others. So a connection that leaks them locks out only
-//! itself, and each further one leaves a third of the rest. A connection's other calls are limited by their number.
+//! A connection's streams and watches may take four fifths of the free memory above the [reserve](connections::reserved_bytes). So
+//! connections that leak them leave something to each other, and leave the reserve to new connections. Only a connection's first few streams
+//! and watches may use the reserve. A connection's other calls are limited by their number.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -31,8 +32,10 @@ use unsent::UnsentTracker;
 pub const STREAM_BYTES: usize = 4 << 10;
 /// The memory of an idle watch in proxy and store, without its keys.
 const WATCH_BYTES: usize = 1_400;
-/// A connection's streams and watches may take this many times the memory that is left for others.
-const SHARE_FACTOR: usize = 2;
+/// A connection's streams and watches may take this many times the memory that they leave above the reserve.
+const SHARE_FACTOR: usize = 4;
+/// The share of a connection is never less than this, so a connection that leaks keeps at most one other out.
+const SHARE_BYTES_MIN: usize = connections::CONNECTION_BYTES;
 /// A rejected connection is reported as a leak if it holds more than the limit for request data divided by this.
 const LEAK_SHARE: usize = 32;
 /// A connection is new until it has sent more requests than this.
@@ -193,7 +196,8 @@ impl ClientInFlight {
 
     fn begin_idle(self: &Arc<Self>, kind: Overhead, bytes: usize, user: Option<&str>) -> Result<ClientPermit, Status> {
         let (own, limit) = (self.idle_bytes.load(Ordering::Relaxed), self.budget.limit());
-        let is_within_share = own + bytes <= self.budget.idle_room().saturating_mul(SHARE_FACTOR).min(limit);
+        let left = self.budget.idle_room().saturating_sub(connections::reserved_bytes(&self.budget) + bytes);
+        let is_within_share = own + bytes <= left.saturating_mul(SHARE_FACTOR).max(SHARE_BYTES_MIN).min(limit);
         if !is_within_share && own > limit / LEAK_SHARE {
             return Err(self.reject_leak(own, user));
         }
@@ -255,7 +259,7 @@ mod tests {
     fn each_client_that_leaks_watches_leaves_some_for_the_next() {
         let budget = MemoryBudget::new(720 * WATCH_BYTES);
         let clients = [(); 3].map(|()| client(&budget));
-        for (range_bytes, counts) in [(0, [720, 240, 80]), (2 * WATCH_BYTES, [144, 48, 16])] {
+        for (range_bytes, counts) in [(0, [720, 180, 36]), (2 * WATCH_BYTES, [144, 36, 7])] {
             let leak = |client: &Arc<ClientInFlight>| {
                 std::iter::from_fn(|| client.begin_watch(range_bytes, None)).collect::<Vec<_>>()
             };
@@ -266,6 +270,29 @@ mod tests {
             drop(leaked);
             assert_eq!((budget.used(), clients[0].idle_bytes.load(Ordering::Relaxed)), (0, 0));
         }
+    }
+
+    #[tokio::test]
+    async fn connections_that_leak_leave_room_for_new_connections_and_their_requests() {
+        let budget = MemoryBudget::new(64 << 20);
+        let limit = connections::ConnectionLimit::new(budget.clone());
+        let origin = connections::ConnectionOrigin { from: "10.0.0.1:1", has_tls: false, is_local: false };
+        let _fleet = budget.take_overhead_anyway(Overhead::Connection, 1_000 * connections::CONNECTION_BYTES);
+        let mut permits = Vec::new();
+        for leaks_streams in [false, true].repeat(10) {
+            let leaking = client(&budget);
+            let leak = || if leaks_streams { leaking.begin_stream().ok() } else { leaking.begin_watch(0, None) };
+            permits.extend(std::iter::from_fn(leak));
+        }
+        let mut admitted = Vec::new();
+        for _ in 0..100 {
+            admitted.push(limit.admit(origin, Instant::now).await.expect("the reserve is free"));
+            let new = client(&budget);
+            permits.push(new.begin_stream().expect("its first stream"));
+            permits.push(new.begin_watch(100, None).expect("its first watch"));
+            permits.push(new.begin_call(|| false).expect("its first call"));
+        }
+        assert!(budget.try_take(8 << 20).is_some(), "requests have memory too");
     }
 
     #[test]

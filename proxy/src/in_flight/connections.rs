@@ -1,6 +1,7 @@
 //! Charges client connections to the memory budget, and refuses those that do not fit.
 //!
 //! - Connections stop short of the budget's ceiling, so that those that are open can still add streams and watches.
+//! - Connections with many streams and watches stop [shorter still](reserved_bytes), so that new connections are admitted beside them.
 //! - The connections of one host leave some memory to other hosts. They may take most of it, because the host may be a load balancer.
 //! - A few connections from the server's own machine are admitted beyond both limits, so that an administrator gets in. They
 //!   may open no streams, or the watchers of a local fleet would keep them all.
@@ -26,7 +27,7 @@ const RESERVE_SHARE: usize = 16;
 const HOST_SHARE_FACTOR: usize = 16;
 /// So many connections from the server's own machine are admitted beyond the limits.
 const LOCAL_EXTRA_MAX: usize = 32;
-/// The memory of a connection that waits for room, apart from TLS. Waiting connections take at most half as much as the reserve.
+/// The memory of a connection that waits for room, apart from TLS. Waiting connections take at most a quarter of [`reserved_bytes`].
 const WAITING_BYTES: usize = 1 << 10;
 
 /// The client connections of a proxy, on all its ports.
@@ -64,6 +65,12 @@ struct OpenConnections {
     by_host: BTreeMap<String, usize>,
     /// The number of local connections that were admitted beyond the limits.
     local_extra: usize,
+}
+
+/// The memory that connections with many streams and watches must leave free. New connections may take half of it. The other half is for
+/// each connection's first streams and watches.
+pub fn reserved_bytes(budget: &MemoryBudget) -> usize {
+    2 * (budget.idle_bytes_max() / RESERVE_SHARE)
 }
 
 impl ConnectionLimit {

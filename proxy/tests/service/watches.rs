@@ -8,6 +8,7 @@ use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use braid_proxy::in_flight::STREAM_BYTES;
+use braid_proxy::in_flight::connections::reserved_bytes;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -131,14 +132,14 @@ async fn a_client_that_ends_no_watches_keeps_only_itself_out() {
 }
 
 #[tokio::test]
-async fn a_connection_that_leaks_streams_leaves_a_third_to_others() {
+async fn a_connection_that_leaks_streams_leaves_the_reserve_and_a_fifth_of_the_rest_to_others() {
     let cluster = Cluster::start(World::new(&[]), &[1, 2, 3], HashMap::new(), |_| {}).await;
     let (channel, other) = (cluster.channel().await, cluster.channel().await);
     for admitted in [&channel, &other] {
         Client::new(admitted.clone()).put("k", "1").await.expect("served");
     }
-    let _others =
-        cluster.budget.take_overhead_anyway(Overhead::Connection, cluster.budget.idle_room() - 96 * STREAM_BYTES);
+    let free = reserved_bytes(&cluster.budget) + 80 * STREAM_BYTES;
+    let _others = cluster.budget.take_overhead_anyway(Overhead::Connection, cluster.budget.idle_room() - free);
     let (mut leaking, mut leaked) = (WatchClient::new(channel), Vec::new());
     while let Ok(stream) = leaking.watch(tokio_stream::pending::<WatchRequest>()).await {
         leaked.push(stream);
