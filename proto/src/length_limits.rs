@@ -2,7 +2,7 @@
 //!
 //! The limits apply where a value enters the cluster. What is stored or backed up already stays valid.
 
-/// The longest name of a server, a user or a role, in bytes.
+/// The longest name of a server, a user or a role, and the longest peer URL of a member, in bytes.
 pub const NAME_BYTES_MAX: usize = 1_024;
 /// The most labels of one store.
 pub const LABELS_MAX: usize = 64;

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::StoreId;
+use braid_proto::length_limits::NAME_BYTES_MAX;
 use braid_proto::pb::{ListedMember, MemberList};
 
 use crate::state::{PlacementState, StoreRecord};
@@ -55,7 +56,7 @@ pub fn is_started(member: &ListedMember) -> bool {
 /// The URL of a new member. etcd accepts several; here each member has exactly one.
 ///
 /// # Errors
-/// The same error as in etcd, if there is not exactly one URL or it is invalid.
+/// The same error as in etcd, if there is not exactly one URL or it is invalid or too long.
 pub fn peer_url(urls: &[String]) -> Result<String, EtcdStatus> {
     let [url] = urls else { return Err(error::MEMBER_BAD_URLS) };
     let url = url.trim();
@@ -63,7 +64,7 @@ pub fn peer_url(urls: &[String]) -> Result<String, EtcdStatus> {
         let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
         matches!(scheme, "http" | "https") && matches!(port, Some(Ok(_)))
     });
-    if is_good { Ok(url.to_owned()) } else { Err(error::MEMBER_BAD_URLS) }
+    if is_good && url.len() <= NAME_BYTES_MAX { Ok(url.to_owned()) } else { Err(error::MEMBER_BAD_URLS) }
 }
 
 /// How many of these members are voters, and how many of those fulfil a condition.
@@ -344,6 +345,7 @@ mod tests {
             assert_eq!(url(wrong), Err(error::MEMBER_BAD_URLS), "{wrong}");
         }
         assert!(peer_url(&[]).is_err());
+        assert!(url(&format!("http://{}:1", "h".repeat(NAME_BYTES_MAX))).is_err());
     }
 
     #[test]
