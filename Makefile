@@ -16,6 +16,8 @@
 # make package  the same without any library of this machine, in packages: target/package
 # make package-test  installs them into a fresh Debian below the temporary folder, as root, and starts what is there
 # make install-test  installs the last commit by `cargo install --git`, starts it, puts a key and gets it
+# make book     builds the manual as a site with search: target/book
+# make reference  generates the pages of commands, flags, settings, metrics, findings and the admin API in docs/reference
 # make record-release  writes data directories of BRAID=PATH, and its documented commands, flags and metrics, to tests/released
 #
 # All first install what they need and a Debian machine with cargo, gcc and make lacks (as root), or print the command that
@@ -40,7 +42,7 @@ NEXTEST = $(CARGO) nextest run --locked --workspace
 # With the features of the tests, so that they use what this compiles.
 BUILD = $(CARGO) build --locked -p braid -p braid-features --features braid-features/sabotage --bin braid
 
-.PHONY: help run release package package-test install-test record-release measure figures check test test-all explore fuzz lint-scripts compat compat-tools setup setup-build setup-best fmt-check lint unit doc fmt clean-cache
+.PHONY: help run release package package-test install-test record-release book reference measure figures check test test-all explore fuzz lint-scripts compat compat-tools setup setup-build setup-best fmt-check lint unit doc fmt clean-cache
 
 # Cargo uses all cores by itself, and setup has to come first also with -j.
 .NOTPARALLEL:
@@ -53,7 +55,7 @@ run: setup-build
 	@BRAID_TOUR_GROW=$(GROW) docs/operations/tour.sh $(TARGET_DIR)/debug/braid $(DATA_DIR)
 
 # The last commit that can have changed the program, so that one to the manual or to scripts does not repeat LTO.
-SOURCES := '*.rs' '*Cargo.*' src proto placement store proxy docs/operations/metrics.md .ci/rocksdb.sh
+SOURCES := '*.rs' '*Cargo.*' src proto placement store proxy .ci/rocksdb.sh
 release: export BRAID_COMMIT ?= $(shell git log -1 --abbrev=9 --format=%h -- $(SOURCES) 2>/dev/null)
 
 # Not --workspace: the simulation enables tokio's test clock.
@@ -86,6 +88,12 @@ install-test: setup-build
 record-release: setup
 	$(if $(BRAID),,$(error set BRAID to the program of the release))
 	python3 -B tests/released/record.py $(BRAID)
+
+book:
+	@.ci/book.sh $(TARGET_DIR)/book
+
+reference: setup
+	BRAID_TEST_UPDATE=1 $(CARGO) nextest run --locked -p braid-cli -p braid-placement -p braid-planner -p braid-proto the_reference_
 
 check: setup fmt-check
 	@.ci/check.sh $(SINCE)

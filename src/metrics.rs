@@ -17,6 +17,8 @@ use tracing::error;
 
 use crate::{open_files, version};
 
+pub mod descriptions;
+
 /// Upper bounds in seconds for all durations: from 50 µs, a read from memory, to 10 s, when clients give up.
 const SECONDS: [f64; 17] =
     [0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
@@ -28,9 +30,6 @@ const COUNTS: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 5
 const FOLD_EVERY: Duration = Duration::from_secs(5);
 /// The series about another store are left out once none of them has changed for this long.
 const STORE_IDLE_MAX: Duration = Duration::from_secs(600);
-
-/// The manual, whose tables provide the help texts.
-const MANUAL: &str = include_str!("../docs/operations/metrics.md");
 
 #[derive(Clone)]
 pub struct Metrics {
@@ -68,9 +67,9 @@ impl Metrics {
             .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS)?
             .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &BYTES)?
             .install_recorder()?;
-        for (name, text) in described() {
+        for metric in descriptions::all() {
             // The recorder takes the descriptions of all kinds of metrics alike.
-            metrics::describe_gauge!(name, text);
+            metrics::describe_gauge!(metric.name(), metric.help());
         }
         metrics::gauge!("braid_build_info", "version" => version()).set(1.0);
         let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
@@ -100,24 +99,6 @@ impl Metrics {
         process(&mut page, self.started);
         page
     }
-}
-
-/// The name and help text of each metric in the manual, which has one row per metric.
-fn described() -> Vec<(&'static str, String)> {
-    let rows = MANUAL.split("\n\n").filter(|table| table.starts_with("| Metric |")).flat_map(str::lines);
-    let describe = |row: &'static str| {
-        let (name, rest) = row.strip_prefix("| `")?.split_once(['`', '{'])?;
-        Some((name, plain(rest.strip_suffix(" |")?.rsplit_once(" | ")?.1)))
-    };
-    rows.filter_map(describe).collect()
-}
-
-/// Markdown without its marks and without the targets of links.
-fn plain(text: &str) -> String {
-    let mut parts = text.split("](");
-    let first = parts.next().unwrap_or_default().to_owned();
-    let all = parts.fold(first, |all, part| all + part.split_once(')').map_or(part, |(_, rest)| rest));
-    all.replace(['`', '['], "")
 }
 
 /// Adds the kernel's figures about the process, with Prometheus's standard names. Omits what the kernel does not report.
@@ -154,23 +135,6 @@ fn metric(page: &mut String, name: &str, kind: &str, help: &str, value: Option<i
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn each_metric_has_its_own_row_and_help_text() {
-        let all = described();
-        let text = |name: &str| all.iter().find(|(known, _)| *known == name).map(|(_, text)| text.as_str());
-        assert_eq!(text("braid_store_writable"), Some("0 if puts are rejected: quota or disk exhausted"));
-        assert_eq!(text("braid_revision_holes_total"), Some("Upper bound on skipped revisions"));
-        assert_eq!(text("etcd_server_id"), Some("Member ID"));
-        let mut owners = BTreeMap::new();
-        for (name, text) in &all {
-            assert_eq!(owners.insert(text, name), None, "{name} needs its own help text");
-        }
-        for names in MANUAL.lines().filter_map(|row| row.split('|').nth(1)) {
-            assert!(names.matches('`').count() <= 2, "{names} share a row");
-        }
-        assert!(all.iter().all(|(_, text)| !text.is_empty() && !text.contains(['`', ']'])), "{all:?}");
-    }
 
     #[test]
     fn the_process_page_has_prometheus_names() {

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// The page's path from the root of the repository.
 const PAGE: &str = "docs/protocol.md";
+/// The names and help texts of all metrics.
+const METRICS: &str = "src/metrics/descriptions.txt";
 /// The first letters of rules' names.
 const LETTERS: &str = "RNOQMFSKGLCAVP";
 
@@ -155,7 +157,7 @@ fn the_source_files_that_pages_name_exist() {
 }
 
 #[test]
-fn the_manual_lists_the_metrics_of_the_program_and_no_others() {
+fn the_program_describes_the_metrics_that_it_records_and_no_others() {
     // `backup follow`, `restore --follow` and `migrate follow` put these names together; tests/cluster reads them from the running commands.
     let composed = [
         "braid_backup_behind_seconds",
@@ -171,11 +173,12 @@ fn the_manual_lists_the_metrics_of_the_program_and_no_others() {
             && !name.ends_with('_')
             && *name != "etcd_descriptors"
     };
-    let (code, page) = (product(), manual("metrics"));
+    let (code, descriptions) = (product(), fs::read_to_string(root().join(METRICS)).expect(METRICS));
     let known: BTreeSet<&str> = code.split('"').filter(is_metric).chain(composed).collect();
-    let names: BTreeSet<&str> = listed(&page, "Metric").into_iter().filter_map(|name| name.split('{').next()).collect();
+    let entries = descriptions.lines().filter(|line| line.starts_with(char::is_alphabetic));
+    let names: BTreeSet<&str> = entries.filter_map(|entry| entry.split(['{', ':']).next()).collect();
     let differing: Vec<_> = known.symmetric_difference(&names).collect();
-    assert!(differing.is_empty(), "only one of the program and docs/operations/metrics.md has {differing:?}");
+    assert!(differing.is_empty(), "only one of the code and {METRICS} has {differing:?}");
 }
 
 /// `tests/cluster/recovery/partial_data_dir.rs` also compares the page with the directory of a server.

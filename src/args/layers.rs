@@ -26,22 +26,25 @@ const NO_VARIABLE: [(&str, &str); 3] = [("restore", "from"), ("restore", "to"), 
 
 /// Gives every flag the variable `BRAID_<FLAG>`. For `admin`, only the flags before its commands have one.
 pub fn with_environment(command: Command) -> Command {
-    let roles: Vec<String> = command
-        .get_subcommands()
-        .map(|role| role.get_name().to_owned())
-        .filter(|role| !NO_SETTINGS.contains(&role.as_str()))
-        .collect();
-    roles.into_iter().fold(command, |command, role| command.mut_subcommand(role, variables))
+    let roles: Vec<String> = command.get_subcommands().map(|role| role.get_name().to_owned()).collect();
+    let with_settings = roles.into_iter().filter(|role| !NO_SETTINGS.contains(&role.as_str()));
+    with_settings.fold(command, |command, role| command.mut_subcommand(role, variables))
 }
 
 fn variables(role: Command) -> Command {
     let says_nothing = |name: &String| env::var_os(name).is_some_and(|value| value.is_empty());
     let command = role.get_name().to_owned();
-    let has_one = |flag: &&str| !NO_VARIABLE.contains(&(command.as_str(), *flag));
-    role.mut_args(|arg| match arg.get_long().filter(has_one).map(variable).filter(|name| !says_nothing(name)) {
-        Some(name) if !is_without_setting(&arg) => arg.env(name),
-        _ => arg,
+    role.mut_args(|arg| match variable_of(&command, &arg).filter(|name| !says_nothing(name)) {
+        Some(name) => arg.env(name),
+        None => arg,
     })
+}
+
+/// The variable that sets `arg` of the top-level `command`, if there is one.
+pub fn variable_of(command: &str, arg: &Arg) -> Option<String> {
+    let flag = arg.get_long()?;
+    let has_none = NO_SETTINGS.contains(&command) || NO_VARIABLE.contains(&(command, flag)) || is_without_setting(arg);
+    (!has_none).then(|| variable(flag))
 }
 
 fn variable(flag: &str) -> String {

@@ -419,6 +419,7 @@ fn help_is_no_fault() {
 
 mod etcd_command_lines;
 mod manual;
+mod reference;
 mod released;
 
 #[test]

@@ -285,7 +285,7 @@ def write_names(program: Program) -> None:
         return
     # A debug build names no commit.
     commit = program.commit if re.fullmatch("[0-9a-f]+", program.commit) else "HEAD"
-    show = ["git", "show", f"{commit}:docs/operations/metrics.md"]
+    show = ["git", "show", f"{commit}:docs/reference/metrics.md"]
     manual = subprocess.run(show, cwd=HERE, stdout=subprocess.PIPE, text=True, check=True).stdout
     cells = re.findall(r"^\| ([^|]*)\|", manual, re.MULTILINE)
     metrics = {name for cell in cells for name in re.findall(r"`((?:braid|etcd|grpc_server)_\w+)", cell)}

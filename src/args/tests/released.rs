@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::{ROLES, must_reject, read};
+use crate::metrics::descriptions;
 
 const CHANGELOG: &str = include_str!("../../../docs/CHANGELOG.md");
-/// Another test compares this page with the program.
-const METRICS: &str = include_str!("../../../docs/operations/metrics.md");
+/// Names the metrics of etcd that braid has never had. The list of a release may include them.
+const MONITORING: &str = include_str!("../../../docs/operations/metrics.md");
 
 /// The version of the newest release before this program, and its `names.txt`.
 fn last_release() -> (String, String) {
@@ -42,7 +43,8 @@ fn silently_removed(names: &str, changes: &str) -> Vec<String> {
     let (mut removed, mut current) = (Vec::new(), None);
     for line in names.lines().filter(|line| !line.starts_with('#')) {
         if let Some(metric) = line.strip_prefix("metric ") {
-            if !mentions(METRICS, metric) && !mentions(changes, metric) {
+            let exists = descriptions::all().iter().any(|known| known.name() == metric);
+            if !exists && !mentions(MONITORING, metric) && !mentions(changes, metric) {
                 removed.push(line.to_owned());
             }
         } else if let Some(words) = line.strip_prefix("braid") {

@@ -16,9 +16,10 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 pub mod ports;
+pub mod reference;
 pub mod rng;
 
-/// If this variable is set, scripts are updated.
+/// If this variable is set, scripts and generated pages are updated.
 const UPDATE: &str = "BRAID_TEST_UPDATE";
 /// Stands below `---` if the steps cause nothing.
 const NOTHING: &str = "nothing happens";
@@ -29,7 +30,7 @@ const NOTHING: &str = "nothing happens";
 /// # Panics
 /// Something else happens than a script says. The message contains the whole text of all such scripts, as they would have to be.
 pub fn check<W>(dir: &str, start: impl Fn() -> W, step: impl Fn(&mut W, &str) -> Vec<String>) {
-    let updates = env::var_os(UPDATE).is_some_and(|value| !value.is_empty());
+    let updates = is_updating();
     let mut wrong = Vec::new();
     for path in scripts(Path::new(dir)) {
         let name = path.display();
@@ -53,6 +54,10 @@ pub fn check<W>(dir: &str, start: impl Fn() -> W, step: impl Fn(&mut W, &str) ->
         wrong.len(),
         wrong.join("\n")
     );
+}
+
+fn is_updating() -> bool {
+    env::var_os(UPDATE).is_some_and(|value| !value.is_empty())
 }
 
 fn scripts(dir: &Path) -> Vec<PathBuf> {

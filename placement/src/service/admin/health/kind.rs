@@ -1,17 +1,19 @@
 //! The kinds of findings. Scripts rely on their names, so a released name keeps its meaning; texts may change.
 
-/// Declares [`Kind`], with the name of each variant.
+/// Declares [`Kind`], with the name of each variant. A variant's comment is its text in docs/reference/findings.md, from where its links
+/// start. Run `make reference` after a change.
 macro_rules! kinds {
-    ($($kind:ident = $name:literal,)*) => {
-        /// What a finding is about. docs/operations/health.md explains each.
+    ($($(#[doc = $line:literal])+ $kind:ident = $name:literal,)*) => {
+        /// What a finding is about.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Kind {
-            $($kind,)*
+            $($(#[doc = $line])+ $kind,)*
         }
 
         impl Kind {
+            /// Every kind, with the lines of its comment.
             #[cfg(test)]
-            const ALL: &[Self] = &[$(Self::$kind,)*];
+            const ALL: &[(Self, &[&str])] = &[$((Self::$kind, &[$($line),+]),)*];
 
             /// The name for scripts.
             pub fn name(self) -> &'static str {
@@ -24,70 +26,158 @@ macro_rules! kinds {
 }
 
 kinds! {
+    /// [5 % of calls fail](../operations/slow.md#failing-requests). Other findings may show why.
     CallsFail = "calls_fail",
+    /// 5 % are rejected for client errors, such as an expired token or an exceeded quota. Fix the named client.
     CallsRefused = "calls_refused",
+    /// Heartbeats from or to a new leader are pending. An error while the listed keys may lack a quorum. Retry in a few seconds.
     NotKnownYet = "not_known_yet",
+    /// A new cluster awaits its initial stores.
     NotStarted = "not_started",
+    /// Start the named members, or [recover](../operations/recover.md) from those listed as having data. Other checks require a leader.
     NoPlacementLeader = "no_placement_leader",
+    /// No revisions are assigned. `a client has seen ...` indicates [stale or empty placement data](../operations/files.md): stop all
+    /// members and restore their latest data directories.
     SequencerStopped = "sequencer_stopped",
+    /// Raised by [a migration](../operations/migration.md) to fence this cluster, or manually (clear it with `etcdctl alarm disarm`).
+    /// Nothing is damaged or full.
     Alarm = "alarm",
+    /// Restart the server. The text gives impact and cause. A warning for the first minute, if service is unaffected.
     MemberDown = "member_down",
+    /// A placement member is not a voter yet, or lags far behind.
     MemberBehind = "member_behind",
+    /// As `member_down`, for a store without a member.
     StoreDown = "store_down",
+    /// A separate proxy is unresponsive. Warns for five minutes, or until `etcdctl member remove`. A clean shutdown only records an event.
     ProxyStopped = "proxy_stopped",
+    /// A server or proxy cannot load users and roles from placement, and serves no client: see its log.
     UsersNotLoaded = "users_not_loaded",
+    /// A notice: servers or proxies differ in `--max-txn-ops` or `--max-request-bytes`, so one rejects what another accepts.
     ProxyLimitsDiffer = "proxy_limits_differ",
+    /// A separate proxy could not restart: give it the [peer credential](../operations/security.md#the-peer-credential).
     ProxyCredential = "proxy_credential",
+    /// Notice: separate proxies have used up their cores or CPU quota for 20 s. [Add proxies](../operations/growing.md#add-a-proxy), or
+    /// spread clients over them; more stores do not help.
     ProxiesSaturated = "proxies_saturated",
+    /// Three crashes or error exits in ten minutes, with no clean shutdown since. Check the process and system logs.
     Crashing = "crashing",
+    /// A background task, such as purging the raft log or saving a file, has failed for ten seconds or more. Remove the cause of the quoted
+    /// error; for a checksum or I/O error, see [disk failures](../operations/damage.md).
     TaskFailing = "task_failing",
+    /// Regions still depend on a removed store, and are being repaired.
     StoreRemoved = "store_removed",
+    /// Two stores share a name, or a [removed store has returned](../operations/stores.md#a-store-with-an-empty-data-directory).
     StoreName = "store_name",
+    /// Fewer stores than the replication factor: add stores.
     TooFewStores = "too_few_stores",
+    /// Check the named resource. The store's [leaders are evicted](../operations/stores.md#slow-stores) meanwhile.
     StoreSlow = "store_slow",
+    /// A store has lagged for a minute, cannot receive a raft snapshot, or applies writes 5 s late. Check its disk, network, CPU and
+    /// [memory](../operations/sizing.md).
     StoreLags = "store_lags",
+    /// Network partition between a process and a running store, or a store whose new connections fail. Check firewalls, peer certificates,
+    /// and that the store listens on its advertised address.
     LinkBroken = "link_broken",
+    /// Start the named stores. After a minute, the text suggests [unsafe recovery](../operations/recover.md) as a last resort.
     NoQuorum = "no_quorum",
+    /// An election takes seconds.
     NoRegionLeader = "no_region_leader",
+    /// Check the store logs. An overloaded machine or network may need a longer `--election-timeout`.
     LeadersUnstable = "leaders_unstable",
+    /// Restore regions without a quorum or leader, then restart the named stores one at a time.
     MergeStuck = "merge_stuck",
+    /// One more failure may cause quorum loss: see the store findings.
     ReplicasSilent = "replicas_silent",
+    /// Regions are under- or over-replicated: [check the schedulers](../operations/health.md#why-nothing-is-moving). Or the [replication
+    /// factor](../operations/sizing.md#replication-factor) cannot rise: add the stores or space that it names.
     ReplicaCount = "replica_count",
+    /// See [inconsistent replicas](../operations/consistency.md#when-replicas-differ).
     ReplicasDiffer = "replicas_differ",
+    /// See [disk failures](../operations/damage.md).
     StoreDamaged = "store_damaged",
+    /// A [recovery](../operations/recover.md) excluded newer writes, which are kept for a week.
     CopiesSetAside = "copies_set_aside",
+    /// `--force-new-cluster` [lost changes](../operations/recover.md#what-may-be-lost) to users or settings: reapply them. A warning for an
+    /// hour, then a notice for a week.
     ChangesDropped = "changes_dropped",
+    /// Notice: a recovery found [no replica of these keys](../operations/recover.md#keys-without-a-surviving-replica) and left their region
+    /// empty. Restore them from a backup.
     RangesEmpty = "ranges_empty",
+    /// A store is [full](../operations/full.md), or [will be](../operations/full.md#prevention).
     Space = "space",
+    /// Puts to these keys fail with `database space exceeded`: see `space`.
     RegionsFull = "regions_full",
+    /// Notice: puts under these prefixes are rejected. [Unblock the tenant](../operations/sharing.md#unblock-a-tenant).
     QuotaExceeded = "quota_exceeded",
+    /// Notice: these prefixes have reached 80 % of their [quotas](../operations/sharing.md#quotas).
     QuotaNearlyFull = "quota_nearly_full",
+    /// One zone or machine has a quorum of some regions. Surviving its loss requires three of them; an unlabelled store may be in any zone.
+    /// Within a single zone, racks are checked. To accept the risk, remove that label from the setting `location-labels`.
     ZoneRisk = "zone_risk",
+    /// Only some stores have a [location label](../operations/stores.md#labels), so the others may get no data: label them. A notice while
+    /// labels are being set.
     LabelMissing = "label_missing",
+    /// Watches on that server are stalled. Restart the region leader's store, or transfer leadership. Only a warning if the region is
+    /// applying a large delete: wait while its remaining keys decrease.
     WatchesDelayed = "watches_delayed",
+    /// Notice: regions are applying a [large delete](../decisions/0004-two-phase-commit.md#large-deletes) or lease revocation. Shows its
+    /// revision and remaining keys, as does `braid admin region show`.
     LargeDelete = "large_delete",
+    /// A server has reached a global or per-client [limit](../operations/overload.md#limits); it logs the client's address.
     LimitReached = "limit_reached",
+    /// A bug in braid. Save the log, [report it](../operations/health.md#reporting-a-bug), and restart the process.
     BrokenInvariant = "broken_invariant",
+    /// A process has [dropped audit records](../operations/audit.md#dropped-records) in the last ten minutes. Check the disk or collector
+    /// of its `--audit-log`.
     AuditDropped = "audit_dropped",
+    /// A certificate expires within 30 days: [replace it](../operations/security.md#certificate-rotation).
     CertificateExpiry = "certificate_expiry",
+    /// A certificate does not match the advertised host: [replace it](../operations/security.md#certificate-rotation).
     CertificateName = "certificate_name",
+    /// A certificate, key, CA or CRL file is unusable, so its previous contents apply and a restart would fail: [replace
+    /// it](../operations/security.md#certificate-rotation).
     CertificateReload = "certificate_reload",
+    /// A port has allowed names or a CRL, but asks for no certificates: use `https://` and a trusted CA file.
     CertificateListIneffective = "certificate_list_ineffective",
+    /// A process lacks a member's [allowlist or revocation list](../operations/security.md#allowed-names-and-revoked-certificates): restart
+    /// it with the flag. A notice if it does not report its lists.
     CertificateList = "certificate_list",
+    /// Members have different lists: use identical flags and files. A notice if their flags allow different names.
     CertificateListsDiffer = "certificate_lists_differ",
+    /// Notice: a process applies a [saved list](../operations/security.md#saved-lists) instead of a flag.
     CertificateListSaved = "certificate_list_saved",
+    /// Notice: a TLS handshake was rejected within three minutes. Shows the last caller and [reason](../operations/security.md#errors).
     HandshakeRefused = "handshake_refused",
+    /// A process has `--peer-tls-optional`: [finish the switch to TLS](../operations/security.md#enable-tls-on-a-running-cluster).
     TlsOptional = "tls_optional",
+    /// A restore, a promotion or a [migration](../operations/migration.md) is in progress. If it was interrupted, run the same `braid
+    /// restore` again.
     Restore = "restore",
+    /// Notice: this cluster is a [standby](../operations/standby.md), and rejects clients. Shows its lag and revision.
     Standby = "standby",
+    /// A standby has not had all backups for 90 s, its next backup is 90 s overdue, or it is in its first load. Says why `braid restore
+    /// --follow` cannot continue, if that is known.
     StandbyLate = "standby_late",
+    /// A standby's keys differ from the backups, so it cannot be promoted: [repair it](../operations/standby.md#monitor).
     StandbyDiffers = "standby_differs",
+    /// Notice: a backup [holds compacted history](../operations/backup.md#held-history) on disk.
     HistoryHeld = "history_held",
+    /// Notice: stores have [dropped held history](../operations/backup.md#held-history), so that destination's next backup is full. It
+    /// names the blocked prefix, if a quota was the cause.
     HoldEnded = "hold_ended",
+    /// [`braid backup`](../operations/backup.md#create-backups) is failing or stopped: see its log. A first backup may still be running.
+    /// Lasts until a backup succeeds, or `braid backup forget`.
     BackupLate = "backup_late",
+    /// `braid admin scheduler resume NAME`.
     SchedulersPaused = "schedulers_paused",
+    /// A [drain](../operations/stores.md#drain-a-store) is blocked (keep the store running, or cancel it with `--stop`), or has finished
+    /// and left the store empty.
     Drain = "drain",
+    /// A proxy is refused, because its release [does not work with the cluster
+    /// version](../operations/upgrade.md#which-releases-work-together). Upgrade it.
     WrongRelease = "wrong_release",
+    /// Notice: the [cluster version](../operations/upgrade.md#the-cluster-version) has not risen since an upgrade, so a downgrade is still
+    /// possible. Says what the rise waits for.
     UpgradePending = "upgrade_pending",
 }
 
@@ -95,13 +185,20 @@ kinds! {
 mod tests {
     use super::*;
 
-    const MANUAL: &str = include_str!("../../../../../docs/operations/health.md");
+    const INTRODUCTION: &str = "\
+# Health findings
+
+The kinds of findings that [`braid admin health`](../operations/health.md) reports, each with its meaning and remedy. Scripts can rely on
+these names; the text of a finding may change. A notice does not affect the exit code.
+";
 
     #[test]
-    fn the_manual_lists_every_kind_and_no_other() {
-        let table = MANUAL.lines().skip_while(|line| !line.starts_with("| Kind |"));
-        let rows = table.skip(2).take_while(|line| line.starts_with('|'));
-        let listed: Vec<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
-        assert_eq!(listed, Kind::ALL.iter().map(|kind| kind.name()).collect::<Vec<_>>());
+    fn the_reference_has_every_finding() {
+        let mut page = INTRODUCTION.to_owned();
+        for (kind, comment) in Kind::ALL {
+            let lines: Vec<&str> = comment.iter().copied().map(str::trim).collect();
+            page += &format!("\n## `{}`\n\n{}\n", kind.name(), lines.join("\n"));
+        }
+        braid_scripts::reference::check("findings.md", &page);
     }
 }
