@@ -84,7 +84,11 @@ impl KeyRange {
     /// byte, otherwise `[key, range_end)`, which is empty if `range_end <= key`.
     pub fn user(key: &[u8], range_end: &[u8]) -> Self {
         match range_end {
-            [] => Self::single(user_key(key)),
+            [] => {
+                // One buffer serves both bounds.
+                let end = Bytes::from([&[TAG_USER][..], key, &[0][..]].concat());
+                Self { start: end.slice(..=key.len()), end }
+            }
             [0] => Self { start: user_key(key), end: Bytes::from_static(&[TAG_USER + 1]) },
             _ => Self { start: user_key(key), end: user_key(range_end) },
         }
@@ -106,15 +110,16 @@ impl KeyRange {
 
     /// Whether some key lies in both.
     pub fn overlaps(&self, other: &KeyRange) -> bool {
-        !self.intersect(other).is_empty()
+        let start = std::cmp::max(&self.start, &other.start);
+        [&self.end, &other.end].into_iter().all(|end| end.is_empty() || start < end)
     }
 
     pub fn intersect(&self, other: &KeyRange) -> KeyRange {
-        let start = self.start.clone().max(other.start.clone());
+        let start = std::cmp::max(&self.start, &other.start).clone();
         let end = match (self.end.is_empty(), other.end.is_empty()) {
             (true, _) => other.end.clone(),
             (_, true) => self.end.clone(),
-            _ => self.end.clone().min(other.end.clone()),
+            _ => std::cmp::min(&self.end, &other.end).clone(),
         };
         KeyRange { start, end }
     }
@@ -170,6 +175,15 @@ mod tests {
         assert_eq!(range("a", "c").intersect(&range("b", "")), range("b", "c"));
         assert_eq!(range("a", "").intersect(&range("b", "")), range("b", ""));
         assert!(range("a", "b").intersect(&range("b", "c")).is_empty());
+    }
+
+    #[test]
+    fn ranges_overlap_if_their_intersection_has_keys() {
+        let bounds = ["", "a", "b", "c"];
+        let all: Vec<KeyRange> = bounds.into_iter().flat_map(|start| bounds.map(|end| range(start, end))).collect();
+        for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
+            assert_eq!(one.overlaps(other), !one.intersect(other).is_empty(), "{one:?} and {other:?}");
+        }
     }
 
     #[test]
