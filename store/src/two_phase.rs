@@ -54,13 +54,13 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
     let mut backoff = DELIVER_BACKOFF;
     loop {
         let Some(region) = record.upgrade() else { return };
-        let Some(term) = region.with_pipeline(|pipeline, _| pipeline.leading()) else { return };
+        let Some(term) = region.pipeline().leading() else { return };
         let cluster = Arc::clone(&region.context().cluster);
         drop(region);
         let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
         let response = cluster.call(region_call, Timeouts::within(plus_round_trips(DELIVER_TIMEOUT))).await;
         let Some(region) = record.upgrade() else { return };
-        if region.with_pipeline(|pipeline, _| pipeline.leading()) != Some(term) {
+        if region.pipeline().leading() != Some(term) {
             return;
         }
         match response {
