@@ -14,7 +14,7 @@
 //! [`braid_store_client::locks`] sends the lock requests and the decision. It is in that crate because stores use it to revoke leases.
 //!
 //! The coordinator may die at any step. If it survives an error, it releases its locks, so that other requests need not wait for a timeout.
-//! A transaction runs in a task of its own, so a client that disconnects leaves no locks behind.
+//! If the client disconnects, the transaction continues in a task of its own, so it leaves no locks behind.
 
 mod delete_range;
 mod last_agent;
@@ -27,19 +27,23 @@ mod read_set;
 mod single_region;
 mod two_phase;
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use braid_common::budget::{MemoryBudget, MemoryCharge, WRITE_COPIES};
+use braid_common::budget::{MemoryBudget, WRITE_COPIES};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeResponse;
 use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
+use braid_proto::service::BoxFuture;
 use braid_proto::span::txn_writes;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::eval::{EFFECT_BYTES_MAX, EvalRequest};
 use prost::Message as _;
+use tokio::runtime::Handle;
 use tonic::Status;
 
 use self::plan::TxnPlan;
@@ -89,7 +93,7 @@ pub async fn run(
     loop {
         // Also the first time: a region may have let it wait for a large delete, before it found it too large.
         timeouts = timeouts.prolonged();
-        match in_a_task(context, Arc::clone(&request), timeouts.restarting()).await {
+        match DetachableTxn::begin(context, &request, timeouts.restarting())?.await {
             // Nothing has happened. The region says so only every few seconds, which is the pause.
             Err(status) if status.message() == LARGE_DELETE_RUNNING => {}
             ended => return ended,
@@ -97,42 +101,55 @@ pub async fn run(
     }
 }
 
-/// Moves the memory charge for a request from the client's call to the transaction's task, if the call ends first.
-struct ChargeHandover<'a> {
+/// A transaction that runs in its client's call, where it shares wake-ups and frames with the connection's other requests. If the call ends
+/// first, the transaction moves to a task of its own, which takes over the memory charge for the request.
+struct DetachableTxn<'a> {
+    /// `None` once it has ended or panicked.
+    work: Option<BoxFuture<Result<region_response::Result, Status>>>,
+    request: &'a EvalRequest,
     budget: &'a MemoryBudget,
-    bytes: usize,
-    to: Weak<OnceLock<MemoryCharge>>,
 }
 
-impl Drop for ChargeHandover<'_> {
-    fn drop(&mut self) {
-        if let Some(charge) = self.to.upgrade() {
-            charge.get_or_init(|| self.budget.take_anyway(self.bytes));
-        }
+impl<'a> DetachableTxn<'a> {
+    fn begin(
+        context: &'a Arc<ProxyContext>,
+        request: &'a Arc<EvalRequest>,
+        timeouts: Timeouts,
+    ) -> Result<Self, Status> {
+        // Counted in addition to its request, which ends when the client disconnects, while this goes on.
+        let ticket = context.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
+        let (own_context, own_request) = (Arc::clone(context), Arc::clone(request));
+        let work = async move {
+            let _ticket = ticket;
+            attempts(&own_context, &own_request, timeouts.reporting_lost_regions()).await
+        };
+        Ok(Self { work: Some(Box::pin(work)), request, budget: context.budget() })
     }
 }
 
-async fn in_a_task(
-    context: &Arc<ProxyContext>,
-    request: Arc<EvalRequest>,
-    timeouts: Timeouts,
-) -> Result<region_response::Result, Status> {
-    // Counted in addition to its request, which ends when the client disconnects, while this goes on.
-    let ticket = context.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
-    let size = if let EvalRequest::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
-    let charge = Arc::new(OnceLock::new());
-    let _handover =
-        ChargeHandover { budget: context.budget(), bytes: size * WRITE_COPIES, to: Arc::downgrade(&charge) };
-    let context = Arc::clone(context);
-    let work = tokio::spawn(trace::traced(move || async move {
-        let _tickets = (ticket, charge);
-        Box::pin(attempts(&context, &request, timeouts.reporting_lost_regions())).await
-    }));
-    let _wait = trace::wait(RequestPhase::Network);
-    let (result, waits) =
-        work.await.map_err(|error| Status::internal(format!("braid: the transaction failed: {error}")))?;
-    trace::absorb(&waits);
-    result
+impl Future for DetachableTxn<'_> {
+    type Output = Result<region_response::Result, Status>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let mut work = self.work.take().expect("not polled after its end");
+        let poll = work.as_mut().poll(context);
+        self.work = poll.is_pending().then_some(work);
+        poll
+    }
+}
+
+impl Drop for DetachableTxn<'_> {
+    fn drop(&mut self) {
+        let Some(work) = self.work.take() else { return };
+        // Without a runtime, the process is ending.
+        let Ok(runtime) = Handle::try_current() else { return };
+        let size = if let EvalRequest::Txn(txn) = self.request { txn.encoded_len() } else { 0 };
+        let charge = self.budget.take_anyway(size * WRITE_COPIES);
+        runtime.spawn(async move {
+            let _charge = charge;
+            _ = work.await;
+        });
+    }
 }
 
 /// [`run`] for a DeleteRange.

@@ -131,16 +131,6 @@ pub(crate) fn record_response(reported: Option<Box<Phases>>) {
     }
 }
 
-/// Adds the trace of a task that has worked for the current request, just before the wait for it ends.
-pub fn absorb(task: &RequestTrace) {
-    with(|trace| {
-        let took = task.elapsed_us();
-        trace.reported = (took >= REPORTED_US_MIN).then(|| Box::new(fit(&task.phases, took, RequestPhase::Proxy)));
-        trace.region_requests += task.region_requests;
-        trace.longest = trace.longest.max(task.longest);
-    });
-}
-
 /// Runs `work` with `trace` as the current one.
 pub fn enter<T>(trace: &mut Option<RequestTrace>, work: impl FnOnce() -> T) -> T {
     with_swapped(&CURRENT, trace, work)
