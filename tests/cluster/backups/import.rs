@@ -125,6 +125,30 @@ fn empty_prefixes_select_all_keys_but_delete_none_and_a_value_may_be_at_the_requ
 }
 
 #[test]
+fn batched_restore_fits_the_clusters_limits_and_writes_only_the_rest_when_repeated() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dest = dir.path().display().to_string();
+    let cluster = TestCluster::dev(&["--max-txn-ops", "4", "--max-request-bytes", "1000"]);
+    let (server, url) = (Etcdctl::of(&cluster), cluster.endpoints[0].as_str());
+    let braid = |args: &[&str], expected: &str| {
+        let (done, output) = command_outcome(command(args).args(["--endpoints", url]));
+        assert!(done && output.contains(expected), "{args:?}: {output}");
+    };
+    // Only two of these values fit into a request.
+    for number in 0..16 {
+        server.put(&format!("/b/{number:02}"), &"v".repeat(400));
+    }
+    let saved = server.lines(&["get", "/b/", "--prefix"]);
+    braid(&["backup", "create", &dest], "");
+    server.lines(&["del", "/b/", "--prefix"]);
+
+    braid(&["restore", &dest, "--to", "/b/08", "--batch"], "8 keys restored");
+    braid(&["restore", &dest, "--prefix", "/b/", "--batch"], "8 keys restored");
+    assert_eq!(server.lines(&["get", "/b/", "--prefix"]), saved);
+    assert_eq!(server.revision_of("/b/14"), server.revision_of("/b/15"));
+}
+
+#[test]
 fn import_is_refused_during_an_unfinished_restore() {
     let cluster = TestCluster::dev(&[]);
     let url = cluster.endpoints[0].as_str();

@@ -62,6 +62,10 @@ pub struct RestoreArgs {
     #[arg(long, requires = "keys")]
     pub delete: bool,
 
+    /// With --prefix: write up to 128 keys in one transaction. Much faster, but those keys share a revision, which a running Kubernetes does not expect
+    #[arg(long, requires = "keys")]
+    pub batch: bool,
+
     /// With --prefix: only list what would change, one key per line
     #[arg(long, requires = "keys")]
     pub dry_run: bool,

@@ -44,6 +44,8 @@ use write::KeyWriter;
 
 /// The default of `--bump-revision` if the backup is ahead of the cluster. Otherwise clients that move here would miss events.
 const IMPORT_BUMP: u64 = 1_000_000;
+/// A plan with more changes than this suggests `--batch`.
+const UNBATCHED_KEYS_MAX: u64 = 10_000;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const UNFINISHED: &str = "not all keys were written; the same command continues with the rest";
 const IN_USE: &str = "This cluster is in use, and its clients will see the restored values immediately.";
@@ -101,7 +103,11 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
              delete the locks' keys and run the command again",
         );
     }
-    let summary = plan.summary(args.delete);
+    let (puts, deletes) = (plan.missing + plan.different, if args.delete { plan.extra } else { 0 });
+    // Running clients may expect a revision for each key, as Kubernetes does. Those of an explicit import are stopped.
+    let is_batched = args.batch || requested.is_some();
+    let mut summary = plan.summary(args.delete);
+    summary.extend(batch_advice(is_batched, puts + deletes));
     if args.dry_run {
         for version in plan.deletes.finish()? {
             print(format_args!("- {}", escape(key_of(&version?.1))))?;
@@ -113,7 +119,6 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
         return Ok(());
     }
     say(summary);
-    let (puts, deletes) = (plan.missing + plan.different, if args.delete { plan.extra } else { 0 });
     let what = format!("put {} and delete {deletes}", counted(puts, "key", "keys"));
     let (what, risk) = match raised {
         Some(raised) => (format!("raise the revision to {raised}, {what}"), format!("{IN_USE} {BUMP_RISK}")),
@@ -134,13 +139,20 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
             let now = revision::raise(&client, raised).await?;
             say(format_args!("raised the cluster's revision from {current} to {now}"));
         }
-        // Only an explicit import is batched, because its clients are stopped. Running ones may expect a revision per key, as Kubernetes does.
-        let writer = KeyWriter::new(&client, requested.is_some(), puts + deletes);
+        let writer = KeyWriter::new(&client, is_batched, puts + deletes);
         apply(plan, &leases, writer).await
     };
     let restored = restored.await;
     report(&client, &ReportRestoreRequest { succeeded: Some(restored.is_ok()), ..started }).await;
     restored
+}
+
+/// A further line for the summary of a plan with so many `changes`, if they would take long.
+fn batch_advice(is_batched: bool, changes: u64) -> Option<&'static str> {
+    (!is_batched && changes > UNBATCHED_KEYS_MAX).then_some(
+        "\neach key takes a transaction of its own; --batch is several times faster, unless a running client needs a \
+         revision for each key, as Kubernetes does. You can stop this command at any time, and repeat it with --batch",
+    )
 }
 
 /// Has the cluster log the restore, whose writes it cannot tell from others.

@@ -14,6 +14,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredChange;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tonic::Status;
 
 use super::*;
@@ -28,6 +29,7 @@ struct Contents {
     kvs: BTreeMap<Bytes, KeyValue>,
     revision: i64,
     ops_max: Option<usize>,
+    bytes_max: Option<usize>,
     has_no_room_for_guards: bool,
     /// It is full from this revision on.
     full_at: Option<i64>,
@@ -45,7 +47,7 @@ impl FakeKv for Cluster {
         if held.ops_max.is_some_and(|max| request.success.len() > max) {
             return Err(error::TOO_MANY_OPS.into());
         }
-        if held.has_no_room_for_guards {
+        if held.has_no_room_for_guards || held.bytes_max.is_some_and(|max| request.encoded_len() > max) {
             return Err(error::REQUEST_TOO_LARGE.into());
         }
         if held.full_at == Some(held.revision) {
@@ -189,6 +191,24 @@ async fn import_respects_a_lower_max_txn_ops() {
     cluster.0.lock().ops_max = Some(4);
     assert_eq!(import(&client, &PlanOptions::default(), &numbered(9)).await.unwrap(), (9, 0));
     assert_eq!(cluster.0.lock().kvs.len(), 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_shrink_to_the_limits_on_operations_and_bytes() {
+    for (ops_max, bytes_max) in [(Some(20), None), (None, Some(600))] {
+        let (cluster, client) = start();
+        *cluster.0.lock() = Contents { ops_max, bytes_max, ..Contents::default() };
+        assert_eq!(import(&client, &PlanOptions::default(), &numbered(5_000)).await.unwrap(), (5_000, 0));
+        let held = cluster.0.lock();
+        assert_eq!(held.kvs.len(), 5_000);
+        assert!(held.revision < 1_000, "{} transactions", held.revision);
+    }
+}
+
+#[test]
+fn only_a_large_plan_without_batches_suggests_them() {
+    assert!(batch_advice(false, 10_001).is_some_and(|advice| advice.contains("--batch")));
+    assert_eq!([batch_advice(false, 10_000), batch_advice(true, 10_001)], [None, None]);
 }
 
 #[tokio::test(start_paused = true)]

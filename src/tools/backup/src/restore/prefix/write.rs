@@ -1,7 +1,8 @@
 //! Writes planned changes with ordinary transactions, each only if its key still has the `mod_revision` of the change.
 //!
-//! Few bytes are in flight, so that requests of other clients never queue behind many. A batch that conflicts, or exceeds the server's
-//! limits, is repeated key by key. A change near the request limit leaves no room for its guard, so it is checked before and afterwards.
+//! Few bytes are in flight, so that requests of other clients never queue behind many. A batch that fails, because it conflicts or exceeds
+//! the server's limits, is repeated in smaller ones. A change near the request limit leaves no room for its guard, so it is checked before
+//! and afterwards.
 
 use std::cell::Cell;
 
@@ -95,13 +96,18 @@ impl<'c> KeyWriter<'c> {
         })
     }
 
+    /// Halves what fails, so that one changed key does not cost the others a transaction each.
     async fn write_batch(&self, batch: Vec<RestoredChange>) -> Result<()> {
-        if batch.len() == 1 || !self.try_together(&batch).await? {
-            for change in &batch {
+        let mut left = vec![&batch[..]];
+        while let Some(part) = left.pop() {
+            if let [change] = part {
                 let written = self.write_one(change).await;
                 if !written.with_context(|| format!("cannot write {}", escape(key_of(change))))? {
                     self.conflicts.set(self.conflicts.get() + 1);
                 }
+            } else if part.len() > self.batch_keys.get() || !self.try_together(part).await? {
+                let (first, second) = part.split_at(part.len() / 2);
+                left.extend([second, first]);
             }
         }
         self.bar.inc(batch.len() as u64);
