@@ -501,9 +501,7 @@ impl Caller {
 
     /// See [`AuthStore::permitted`]. Empty while authentication is off.
     pub fn permitted(&self, access: Access) -> Vec<KeyRange> {
-        self.0
-            .as_ref()
-            .map_or_else(Vec::new, |known| known.auth.state.read().store.permitted(&known.name, access).to_vec())
+        self.0.as_ref().map_or_else(Vec::new, |known| known.auth.state.read().store.permitted(&known.name, access))
     }
 
     /// Whether the caller may read all keys of etcd's `(key, range_end)`.

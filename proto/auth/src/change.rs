@@ -14,6 +14,7 @@ use braid_proto::pb::TokenKey;
 use braid_proto::pb::user_change::Change;
 use bytes::Bytes;
 
+use crate::role::RoleEntry;
 use crate::rows::AuthRowKey;
 use crate::store::{AuthStore, ROOT, UserEntry};
 
@@ -178,7 +179,7 @@ impl AuthStore {
         if self.roles.contains_key(name) {
             return Err(error::ROLE_EXISTS);
         }
-        self.set_role(name, Some(Vec::new()));
+        self.set_role(name, Some(RoleEntry::default()));
         Ok(vec![AuthRowKey::Role(name.to_owned())])
     }
 
@@ -201,26 +202,17 @@ impl AuthStore {
         if !names_keys(&new) {
             return Err(error::INVALID_AUTH_MGMT);
         }
-        let mut role = self.roles.get(&grant.name).ok_or(error::ROLE_NOT_FOUND)?.clone();
-        match role.iter_mut().find(|known| known.key == new.key && known.range_end == new.range_end) {
-            Some(known) => known.perm_type = new.perm_type,
-            None => {
-                let at = role.partition_point(|known| known.key <= new.key);
-                role.insert(at, new);
-            }
-        }
-        self.set_role(&grant.name, Some(role));
+        self.roles.get_mut(&grant.name).ok_or(error::ROLE_NOT_FOUND)?.grant(new);
+        self.reset_rights(&grant.name);
         Ok(vec![AuthRowKey::Role(grant.name)])
     }
 
     fn revoke_permission(&mut self, revoke: &AuthRoleRevokePermissionRequest) -> ChangedRows {
-        let mut role = self.roles.get(&revoke.role).ok_or(error::ROLE_NOT_FOUND)?.clone();
-        let before = role.len();
-        role.retain(|known| known.key != revoke.key || known.range_end != revoke.range_end);
-        if role.len() == before {
+        let role = self.roles.get_mut(&revoke.role).ok_or(error::ROLE_NOT_FOUND)?;
+        if !role.revoke(&revoke.key, &revoke.range_end) {
             return Err(error::PERMISSION_NOT_GRANTED);
         }
-        self.set_role(&revoke.role, Some(role));
+        self.reset_rights(&revoke.role);
         Ok(vec![AuthRowKey::Role(revoke.role.clone())])
     }
 }

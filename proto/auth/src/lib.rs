@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The placement group applies changes. Proxies receive the changed rows and make the decisions. Both have the whole `AuthStore` in memory.
-//! The cost of a change depends only on its size, and the cost of a check does not depend on the number of users and roles.
+//! The cost of a change depends only on the size of its rows, and the cost of a check does not depend on other users and their roles.
 //!
 //! Errors and results are the same as etcd's. Tokens and passwords are handled by the proxies.
 
@@ -14,6 +14,7 @@ mod change;
 mod pages;
 mod range_permissions;
 mod required_permissions;
+mod role;
 mod rows;
 mod store;
 
@@ -21,7 +22,6 @@ mod store;
 mod tests;
 
 pub use pages::{PAGE_BYTES, PageReader};
-pub use range_permissions::RangePermissions;
 pub use required_permissions::{Access, RequestedKeys, RequiredPermissions};
 pub use rows::{AuthRowError, AuthRowKey};
 pub use store::{AuthStore, ROOT, UserEntry};

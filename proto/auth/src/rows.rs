@@ -8,10 +8,11 @@
 
 use std::sync::OnceLock;
 
-use braid_proto::pb::{StoredAuth, StoredRole, StoredUser, UserRow};
+use braid_proto::pb::{StoredAuth, StoredUser, UserRow};
 use prost::Message;
 use thiserror::Error;
 
+use crate::role::RoleEntry;
 use crate::store::{AuthStore, UserEntry};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -58,10 +59,7 @@ impl AuthStore {
                 let Self { enabled, changes, version, tokens_since, .. } = *self;
                 Some(StoredAuth { enabled, changes, version, tokens_since, keys: self.keys.clone() }.encode_to_vec())
             }
-            AuthRowKey::Role(role) => {
-                let permissions = self.roles.get(role)?.clone();
-                Some(StoredRole { permissions }.encode_to_vec())
-            }
+            AuthRowKey::Role(role) => Some(self.roles.get(role)?.row().to_vec()),
             AuthRowKey::User(user) => {
                 let UserEntry { password, no_password, roles, since, .. } = self.users.get(user)?.clone();
                 Some(StoredUser { password, no_password, roles, since }.encode_to_vec())
@@ -93,8 +91,8 @@ impl AuthStore {
                 (self.tokens_since, self.keys) = (tokens_since, keys);
             }
             AuthRowKey::Role(role) => {
-                let stored = value.map(decode::<StoredRole>).transpose()?;
-                self.set_role(role, stored.map(|stored| stored.permissions));
+                let stored = value.map(RoleEntry::decode).transpose().map_err(|_| AuthRowError)?;
+                self.set_role(role, stored);
             }
             AuthRowKey::User(user) => {
                 let stored = value.map(decode::<StoredUser>).transpose()?;

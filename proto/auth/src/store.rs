@@ -14,6 +14,7 @@ use rustc_hash::FxHasher;
 
 use crate::range_permissions::RangePermissions;
 use crate::required_permissions::Access;
+use crate::role::RoleEntry;
 use crate::rows::AuthRowKey;
 
 /// The user that authentication requires, and the role with all rights.
@@ -55,9 +56,6 @@ impl UserEntry {
     }
 }
 
-/// The permissions of a role, sorted by key; those of the same key in order of arrival.
-pub(crate) type RolePermissions = Vec<Permission>;
-
 /// The rows touched by recent changes. Two books are equal regardless of this.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecentAuthChanges(VecDeque<Vec<AuthRowKey>>);
@@ -79,7 +77,7 @@ pub struct AuthStore {
     pub(crate) keys: Vec<TokenKey>,
     /// Unsorted, because every request looks up a user twice.
     pub(crate) users: HashMap<String, UserEntry, BuildHasherDefault<FxHasher>>,
-    pub(crate) roles: BTreeMap<String, RolePermissions>,
+    pub(crate) roles: BTreeMap<String, RoleEntry>,
     /// The users with each role. Derived from `users`.
     pub(crate) holders: BTreeMap<String, BTreeSet<String>>,
     pub(crate) recent: RecentAuthChanges,
@@ -123,8 +121,8 @@ impl AuthStore {
     }
 
     /// The sorted, disjoint ranges to which the permissions of `name` give this access.
-    pub fn permitted(&self, name: &str, access: Access) -> &[KeyRange] {
-        self.user(name).map_or(&[], |user| user.rights.get_or_init(|| self.rights(user)).ranges(access))
+    pub fn permitted(&self, name: &str, access: Access) -> Vec<KeyRange> {
+        self.user(name).map_or_else(Vec::new, |user| user.rights.get_or_init(|| self.rights(user)).ranges(access))
     }
 
     /// Fails unless `name` has all rights.
@@ -151,7 +149,7 @@ impl AuthStore {
     }
 
     fn rights(&self, user: &UserEntry) -> RangePermissions {
-        RangePermissions::of(user.roles.iter().filter_map(|role| self.roles.get(role)).flatten())
+        RangePermissions::of(user.roles.iter().filter_map(|role| self.roles.get(role)))
     }
 
     /// The names of all users, in order.
@@ -179,10 +177,10 @@ impl AuthStore {
     /// # Errors
     /// There is no such role.
     pub fn permissions(&self, role: &str) -> Result<Vec<Permission>, EtcdStatus> {
-        let permissions = self.roles.get(role).ok_or(error::ROLE_NOT_FOUND)?;
+        let permissions = self.roles.get(role).ok_or(error::ROLE_NOT_FOUND)?.permissions();
         let everything =
             || Permission { perm_type: Type::Readwrite.into(), key: Bytes::new(), range_end: Bytes::from_static(&[0]) };
-        Ok(if role == ROOT { vec![everything()] } else { permissions.clone() })
+        Ok(if role == ROOT { vec![everything()] } else { permissions.to_vec() })
     }
 
     /// The rows that have changed since `version`; `None` if that is too long ago, or never existed.
@@ -225,12 +223,17 @@ impl AuthStore {
     }
 
     /// Replaces a role; `None` deletes it. Resets the rights of its users.
-    pub(crate) fn set_role(&mut self, name: &str, role: Option<RolePermissions>) {
+    pub(crate) fn set_role(&mut self, name: &str, role: Option<RoleEntry>) {
         match role {
             Some(role) => _ = self.roles.insert(name.to_owned(), role),
             None => _ = self.roles.remove(name),
         }
-        for holder in self.holders.get(name).into_iter().flatten() {
+        self.reset_rights(name);
+    }
+
+    /// Resets the rights of the users of a role that has changed.
+    pub(crate) fn reset_rights(&mut self, role: &str) {
+        for holder in self.holders.get(role).into_iter().flatten() {
             if let Some(user) = self.users.get_mut(holder) {
                 user.rights = OnceLock::new();
             }
