@@ -13,6 +13,8 @@ crate_of() {
     case $1 in
     # A test of the proxy compares its paths with this page.
     docs/operations/ports.md) echo braid-proxy && return ;;
+    # Its tests check the links and the navigation.
+    *.md) echo braid-scripts && return ;;
     # The root package, whose tests all start clusters.
     tests/cluster/* | tests/compat/rust/* | docs/examples/*.rs | build.rs) echo braid && return ;;
     esac

@@ -146,7 +146,7 @@ kinds! {
     CertificateListsDiffer = "certificate_lists_differ",
     /// Notice: a process applies a [saved list](../operations/security.md#saved-lists) instead of a flag.
     CertificateListSaved = "certificate_list_saved",
-    /// Notice: a TLS handshake was rejected within three minutes. Shows the last caller and [reason](../operations/security.md#errors).
+    /// Notice: a TLS handshake was rejected within three minutes. Shows the last caller and [reason](errors.md#tls-and-the-peer-credential).
     HandshakeRefused = "handshake_refused",
     /// A process has `--peer-tls-optional`: [finish the switch to TLS](../operations/security.md#enable-tls-on-a-running-cluster).
     TlsOptional = "tls_optional",
