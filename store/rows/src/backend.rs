@@ -66,8 +66,8 @@ impl DbBackend {
         #[cfg(target_os = "linux")]
         crate::huge_pages::request_huge_pages(batch.data().as_ptr(), bytes);
         changes.for_each(|change| match change {
-            WriteBatchOp::Row { family, key, value: Some(value) } => batch.put_cf(families[family], key, value),
-            WriteBatchOp::Row { family, key, value: None } => batch.delete_cf(families[family], key),
+            WriteBatchOp::Row { family, key, value: Some(value), .. } => batch.put_cf(families[family], key, value),
+            WriteBatchOp::Row { family, key, value: None, .. } => batch.delete_cf(families[family], key),
             WriteBatchOp::DeleteRange { family, start, end } => batch.delete_range_cf(families[family], start, end),
         });
         files.db.write(batch)?;

@@ -194,12 +194,12 @@ impl MemorySnapshot {
 
     fn change(&mut self, change: WriteBatchOp<'_>, before: &mut Vec<(usize, Bytes, Option<Bytes>)>) {
         match change {
-            WriteBatchOp::Row { family, key, value: Some(value) } => {
+            WriteBatchOp::Row { family, key, value: Some(value), .. } => {
                 let (key, value) = (Bytes::from(key), Bytes::from(value));
                 let old = self.table_mut(family).insert(Arc::clone(&key), value);
                 before.push((family, key, old));
             }
-            WriteBatchOp::Row { family, key, value: None } => {
+            WriteBatchOp::Row { family, key, value: None, .. } => {
                 if let Some((key, old)) = self.table_mut(family).remove_entry(key) {
                     before.push((family, key, Some(old)));
                 }

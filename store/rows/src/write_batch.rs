@@ -7,6 +7,7 @@ const HEAD_BYTES: usize = 10;
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const DELETE_RANGE: u8 = 2;
+const CREATE: u8 = 3;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteOptions {
@@ -22,6 +23,8 @@ pub(crate) enum WriteBatchOp<'a> {
         family: usize,
         key: &'a [u8],
         value: Option<&'a [u8]>,
+        /// See [`WriteBatch::create_cf`].
+        is_new: bool,
     },
     DeleteRange {
         family: usize,
@@ -51,6 +54,12 @@ impl WriteBatch {
 
     pub fn put_cf(&mut self, family: CfHandle<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.push(PUT, family, key.as_ref(), value.as_ref());
+    }
+
+    /// Puts a row that certainly did not exist before this batch. If it is deleted before the next spill, RocksDB may get neither the row
+    /// nor a tombstone.
+    pub fn create_cf(&mut self, family: CfHandle<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        self.push(CREATE, family, key.as_ref(), value.as_ref());
     }
 
     pub fn delete_cf(&mut self, family: CfHandle<'_>, key: impl AsRef<[u8]>) {
@@ -95,7 +104,12 @@ impl WriteBatch {
             left = rest;
             Some(match (kind, usize::from(family)) {
                 (DELETE_RANGE, family) => WriteBatchOp::DeleteRange { family, start: first, end: second },
-                (kind, family) => WriteBatchOp::Row { family, key: first, value: (kind == PUT).then_some(second) },
+                (kind, family) => WriteBatchOp::Row {
+                    family,
+                    key: first,
+                    value: (kind != DELETE).then_some(second),
+                    is_new: kind == CREATE,
+                },
             })
         })
     }

@@ -176,9 +176,12 @@ impl DbWriteBuffer {
         let changes = || {
             tables.iter().flat_map(move |&(stripe, family, table)| {
                 let sorted = table.sorted();
-                let rows = (0..sorted.len()).map(move |at| table.newest(sorted[at]));
+                let ids = (0..sorted.len()).map(move |at| sorted[at]);
+                let rows = ids
+                    .filter(move |id| !layer.is_transient(stripe, family, table, *id))
+                    .map(move |id| table.newest(id));
                 let rows = rows.filter(move |(key, _)| layer.is_newest_in(stripe, family, key));
-                rows.map(move |(key, value)| WriteBatchOp::Row { family, key, value })
+                rows.map(move |(key, value)| WriteBatchOp::Row { family, key, value, is_new: false })
             })
         };
         let discarded = layer.discarded.lock();

@@ -117,16 +117,19 @@ impl RegionDataInner {
     }
 }
 
-pub(super) fn write(db: &DB, rows: &[LockRow], batch: &mut WriteBatch) {
+/// Adds `rows` to `batch`, before they are published. Most locks end within milliseconds, so their rows never leave the write buffer.
+pub(super) fn write(data: &RegionData, rows: &[LockRow], batch: &mut WriteBatch) {
     if rows.is_empty() {
         return;
     }
-    let family = EngineReader::now(db).family(LOCKS);
+    let (family, inner) = (EngineReader::now(&data.db).family(LOCKS), data.inner.read());
+    let exists = |row: &LockRow| inner.locks.0.iter().any(|(_, lock)| lock.token == row.token);
     for row in rows {
         let LockToken { region_id, term, seq } = row.token.unwrap_or_default();
         let key = StoredKey::Lock { key: row.key.clone(), region: region_id, term, seq }.encode();
         match &row.lock {
-            Some(lock) => batch.put_cf(family, key, lock.encode_to_vec()),
+            Some(lock) if exists(row) => batch.put_cf(family, key, lock.encode_to_vec()),
+            Some(lock) => batch.create_cf(family, key, lock.encode_to_vec()),
             None => batch.delete_cf(family, key),
         }
     }

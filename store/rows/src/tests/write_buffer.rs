@@ -67,6 +67,30 @@ fn gets_walks_and_old_snapshots_are_those_of_a_database_without_a_buffer() {
 }
 
 #[test]
+fn rows_that_are_created_and_deleted_never_return_after_a_spill() {
+    for stripes in [1, 3] {
+        let (db, mut random) = (buffered(in_memory(), 1 << 20, 0).with_stripes(stripes), TestRng(7));
+        let (family, mut exists) = (db.cf_handle("two").unwrap(), [false; 4]);
+        for round in 0..3_000 {
+            let (at, mut batch) = (random.roll(4), WriteBatch::in_stripe(random.roll(3)));
+            let stays = random.one_in(2);
+            match (exists[at], stays) {
+                (false, true) => batch.create_cf(family, [at as u8], ""),
+                (true, true) => batch.put_cf(family, [at as u8], ""),
+                (_, false) => batch.delete_cf(family, [at as u8]),
+            }
+            exists[at] = stays;
+            db.write(batch).unwrap();
+            if random.one_in(12) {
+                db.spill().unwrap();
+            }
+            let found = [0_u8, 1, 2, 3].map(|key| db.get_cf(family, [key]).unwrap().is_some());
+            assert_eq!(found, exists, "{stripes} stripes, round {round}");
+        }
+    }
+}
+
+#[test]
 fn readers_see_whole_batches_in_order_while_another_thread_spills() {
     let dir = tempfile::tempdir().unwrap();
     let db = buffered(on_disk(&dir), 1 << 20, 1 << 20);

@@ -59,7 +59,7 @@ impl BufferLayer {
     pub fn write(&self, batch: &WriteBatch) -> (usize, usize) {
         let rows = || {
             batch.changes().filter_map(|change| match change {
-                WriteBatchOp::Row { family, key, value } => Some((family, key, value)),
+                WriteBatchOp::Row { family, key, value, .. } => Some((family, key, value)),
                 WriteBatchOp::DeleteRange { .. } => None,
             })
         };
@@ -71,8 +71,8 @@ impl BufferLayer {
         let number = self.writes.fetch_add(1, AcqRel) + 1;
         let mut added = 0;
         for change in batch.changes() {
-            let (family, key, value) = match change {
-                WriteBatchOp::Row { family, key, value } => (family, key, value),
+            let (family, key, value, is_new) = match change {
+                WriteBatchOp::Row { family, key, value, is_new } => (family, key, value, is_new),
                 WriteBatchOp::DeleteRange { family, start, end } => {
                     self.discarded.lock().push((family, start.to_vec(), end.to_vec()));
                     continue;
@@ -83,7 +83,10 @@ impl BufferLayer {
             }
             let table = &mut tables[family];
             let before = table.bytes();
-            table.add(key, value, number);
+            match is_new {
+                true => table.create(key, value, number),
+                false => table.add(key, value, number),
+            }
             added += table.bytes() - before;
         }
         let before = self.bytes.fetch_add(added, Relaxed);
@@ -126,6 +129,17 @@ impl BufferLayer {
         };
         let mut others = self.stripes_of(key).filter(|other| *other != stripe).filter_map(number);
         others.all(|other| Some(other) < number(stripe))
+    }
+
+    /// Whether the key `id` of `table`, which is that of `family` in `stripe`, has a row neither before nor after this layer, so that a
+    /// spill can leave it out. Only for a sealed layer.
+    pub fn is_transient(&self, stripe: usize, family: usize, table: &BufferTable, id: KeyId) -> bool {
+        // Another stripe may have deleted an older row of the key, which the base still has.
+        let has_key = |other: usize| {
+            let tables = self.stripes[other].0.read();
+            tables.get(family).is_some_and(|theirs| theirs.find(table.key(id)).is_some())
+        };
+        table.is_transient(id) && !self.stripes_of(table.key(id)).filter(|other| *other != stripe).any(has_key)
     }
 
     fn stripes_of(&self, key: &[u8]) -> impl Iterator<Item = usize> + use<> {
@@ -285,6 +299,28 @@ impl StripeCursor {
 mod tests {
     use super::*;
     use crate::{DB, memory};
+
+    #[test]
+    fn only_a_row_that_one_stripe_has_created_and_deleted_is_transient() {
+        let db = DB::open_memory(&memory::MemoryRowDisk::default(), "memory");
+        let (layer, family) = (BufferLayer::new(2, 1 << 10), db.cf_handle("one").unwrap());
+        let (mut other, mut batch) = (WriteBatch::in_stripe(1), WriteBatch::in_stripe(0));
+        other.delete_cf(family, "deleted elsewhere");
+        batch.delete_cf(family, "deleted before");
+        batch.put_cf(family, "updated", "");
+        batch.create_cf(family, "alive", "");
+        for key in ["deleted elsewhere", "deleted before", "transient"] {
+            batch.create_cf(family, key, "");
+            batch.delete_cf(family, key);
+        }
+        batch.delete_cf(family, "updated");
+        layer.write(&other);
+        layer.write(&batch);
+        let tables = layer.stripes[0].0.read();
+        let table = &tables[family.index()];
+        let transient = table.ids(0).filter(|id| layer.is_transient(0, family.index(), table, *id));
+        assert_eq!(transient.map(|id| table.key(id)).collect::<Vec<_>>(), [b"transient"]);
+    }
 
     #[test]
     fn a_stripe_is_written_and_read_while_another_one_is_locked() {

@@ -37,6 +37,8 @@ pub struct BufferTable {
     /// With each key's hash, so that it grows without looking at keys.
     index: HashTable<(u32, KeyId)>,
     keys: Vec<u8>,
+    /// The keys whose first version here [created](Self::create) them, in ascending order.
+    created: Vec<KeyId>,
     values: Vec<Vec<u8>>,
     /// Empty chunks.
     spare: Vec<Vec<u8>>,
@@ -73,6 +75,8 @@ impl BufferTable {
         self.index.shrink_to(2 * keys, |(hash, _)| widened(*hash));
         self.keys.shrink_to(2 * self.keys.len());
         self.keys.clear();
+        self.created.shrink_to(2 * self.created.len());
+        self.created.clear();
         self.spare = std::mem::take(&mut self.values);
         self.spare.retain(|chunk| chunk.capacity() == CHUNK_BYTES);
         self.spare.iter_mut().for_each(Vec::clear);
@@ -83,6 +87,21 @@ impl BufferTable {
     pub fn add(&mut self, key: &[u8], value: Option<&[u8]>, write: u32) {
         let id = self.find(key).unwrap_or_else(|| self.add_key(key));
         self.add_version(id, value, write, 0);
+    }
+
+    /// Like [`Self::add`], for a key that has no row.
+    pub fn create(&mut self, key: &[u8], value: Option<&[u8]>, write: u32) {
+        let id = self.find(key).unwrap_or_else(|| {
+            let id = self.add_key(key);
+            self.created.push(id);
+            id
+        });
+        self.add_version(id, value, write, 0);
+    }
+
+    /// Whether the key's first version here has created it, and its newest one has deleted it.
+    pub fn is_transient(&self, id: KeyId) -> bool {
+        self.created.binary_search(&id).is_ok() && self.newest(id).1.is_none()
     }
 
     /// Adds a value of `key` that can be [overwritten](Self::overwrite). For tables whose older versions nobody reads. In place of the
