@@ -2,8 +2,8 @@
 //! (rules M2, M5).
 //!
 //! There are two kinds of lock requests. Some wait, oldest transaction first, and are evaluated again when a lock ends. The others are
-//! answered at once, with one exception: they also wait if everything in their way belongs to transactions that have happened. Such locks end
-//! without any further action, so waiting for them cannot cause a deadlock, no matter which other locks the waiting transaction holds.
+//! answered at once, with one exception: they also wait if everything in their way belongs to transactions that have happened. Such locks
+//! end without any further action, so waiting for them cannot cause a deadlock, no matter which other locks the waiting transaction holds.
 //!
 //! A lock may last, because its primary is lost or it wipes many keys. It must delay only those that need its keys. So only the first lock
 //! of a transaction waits for it, and a request that waits for it delays no other.
