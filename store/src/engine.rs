@@ -25,6 +25,7 @@
 //! Deliberately absent: numbers, leadership, writes in flight, and retries of failed reads (damage is reported, not hidden).
 
 mod apply;
+mod arena;
 mod changes;
 mod compaction_boundary;
 mod compaction_filter;

@@ -63,13 +63,11 @@ impl Record {
     /// These bytes are not a record: the data is damaged, or has a later format.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damaged> {
         let (head, value) = Self::split(bytes)?;
-        Ok(Self {
-            create_revision: head.create_revision,
-            mod_revision: head.mod_revision,
-            version: head.version,
-            lease: head.lease,
-            value: Bytes::copy_from_slice(value),
-        })
+        Ok(Self::with_head(head, Bytes::copy_from_slice(value)))
+    }
+
+    pub fn with_head(RecordHead { create_revision, mod_revision, version, lease }: RecordHead, value: Bytes) -> Self {
+        Self { create_revision, mod_revision, version, lease, value }
     }
 
     /// Splits a stored record into its head and its value.

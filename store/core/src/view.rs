@@ -129,6 +129,11 @@ pub trait BaseView {
         })
     }
 
+    /// Like [`Self::attached`], but the records may lack their values.
+    fn attached_keys(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
+        self.attached(lease, range, visit)
+    }
+
     /// Whether `range` has no keys and, as far as the history shows, never had any.
     fn is_blank(&self, range: &KeyRange) -> Result<bool, Damaged> {
         let mut is_blank = true;
@@ -183,9 +188,24 @@ impl OverlayView<'_> {
 
     /// The live records of `range` that have `lease` attached, in key order.
     pub fn attached(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
+        self.over_attached(lease, range, &mut |visit| self.base.attached(lease, range, visit), visit)
+    }
+
+    /// The same, but the records may lack their values.
+    pub fn attached_keys(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
+        self.over_attached(lease, range, &mut |visit| self.base.attached_keys(lease, range, visit), visit)
+    }
+
+    fn over_attached(
+        &self,
+        lease: i64,
+        range: &KeyRange,
+        lower: BaseScan<'_>,
+        visit: Visit<'_>,
+    ) -> Result<(), Damaged> {
         let has = |record: &&Record| record.lease == lease;
         let upper = self.overlay.range(range).map(|(key, version)| (key, version.record.as_ref().filter(has)));
-        merge(upper, &mut |visit| self.base.attached(lease, range, visit), visit)
+        merge(upper, lower, visit)
     }
 
     /// What a wipe of `range` deletes: all live records, or, if `lease` is not 0, those with this lease attached.

@@ -119,7 +119,7 @@ impl RegionData {
             self.marked.store(true, Ordering::Relaxed);
         }
         let RowBatchBuilder { mut batch, superseded, deleted, .. } = rows;
-        locks::write(&self.db, locks, &mut batch);
+        locks::write(self, locks, &mut batch);
         lease_records::write(&self.db, leases, &mut batch);
         let bytes = batch.size_in_bytes() as u64;
         let rows = changes.len() as u64;
@@ -206,7 +206,7 @@ struct RowBatchBuilder<'a, 't> {
     /// Keys that this batch has already changed; `None` if it makes only one change.
     written: Option<HashMap<&'t [u8], BatchWrite<'t>>>,
     /// Reads the records that a large delete supersedes.
-    run: Option<SequentialReader<'a>>,
+    run: Option<StoredRows<'a>>,
     txns: &'t [TxnEffect],
     /// How many of their changes are written.
     done: usize,
@@ -221,7 +221,7 @@ impl<'t> RowBatchBuilder<'_, 't> {
     fn write_all(&mut self, count: usize) -> Result<Vec<AppliedChange<'t>>, Damaged> {
         let mut events = Vec::with_capacity(count);
         for txn in self.txns {
-            self.run = deletes_a_run(txn).then(|| SequentialReader::new(self.reader, txn));
+            self.run = deletes_a_run(txn).then(|| rows_of_run(self.reader, txn));
             for (revision, sub, change) in changes_of(std::slice::from_ref(txn)) {
                 let event = AppliedChange { revision, sub, kind: self.write(revision, sub, change)?, key: &change.key };
                 self.note(event);
@@ -319,7 +319,7 @@ impl<'t> RowBatchBuilder<'_, 't> {
                         change.key
                     );
                     &change.superseded[..]
-                } else if let Some(value) = self.run.as_mut().and_then(|run| run.value(&change.key)) {
+                } else if let Some(value) = self.run.as_mut().and_then(|run| run.step_to(&change.key)) {
                     value
                 } else {
                     let db = self.reader.db;
@@ -365,28 +365,13 @@ fn deletes_a_run(txn: &TxnEffect) -> bool {
     txn.changes.len() >= RUN_DELETES_MIN && txn.changes[..RUN_DELETES_MIN].iter().all(|change| change.delete)
 }
 
-/// Live records of neighbouring keys, read in one walk: ten times as fast as one by one.
-struct SequentialReader<'a> {
-    rows: StoredRows<'a>,
-}
-
-impl<'a> SequentialReader<'a> {
-    fn new(reader: EngineReader<'a>, txn: &TxnEffect) -> Self {
-        let mut rows = reader.rows(LATEST, reader.options());
-        if let Some(first) = txn.changes.first() {
-            rows.seek(&first.key);
-        }
-        Self { rows }
+/// The live records, from the first key of `txn` on.
+fn rows_of_run<'a>(reader: EngineReader<'a>, txn: &TxnEffect) -> StoredRows<'a> {
+    let mut rows = reader.rows(LATEST, reader.options());
+    if let Some(first) = txn.changes.first() {
+        rows.seek(&first.key);
     }
-
-    /// The stored value of `key`, if the walk is at its row or at the one before. Otherwise the caller looks the key up. It also does so
-    /// after an error in the walk, and then encounters the error itself.
-    fn value(&mut self, key: &[u8]) -> Option<&[u8]> {
-        if self.rows.key().is_ok_and(|found| found.is_some_and(|present| present < key)) {
-            self.rows.next();
-        }
-        self.rows.item().ok().flatten().filter(|(present, _)| *present == key).map(|(_, value)| value)
-    }
+    rows
 }
 
 fn record_of(change: &pb::Change, revision: i64) -> Record {

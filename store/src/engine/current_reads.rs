@@ -151,6 +151,10 @@ impl BaseView for RegionData {
         self.snapshot()?.attached(lease, range, visit)
     }
 
+    fn attached_keys(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
+        self.snapshot()?.reader().scan_attached(lease, range, false, visit)
+    }
+
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged> {
         self.snapshot()?.count(range, except)
     }

@@ -18,9 +18,11 @@ use std::slice;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Region, UsedLeasesResponse};
 use braid_rows::{DB, WriteBatch};
+use braid_store_core::record::Record;
 use braid_store_core::view::{Damaged, Visit};
 use bytes::Bytes;
 
+use super::arena::BytesArena;
 use super::iterator::StoredRows;
 use super::key::{self, ATTACHED, LATEST};
 use super::scan::{EngineReader, decode_live, decode_record};
@@ -30,11 +32,20 @@ use super::snapshot::EngineSnapshot;
 const BATCH_BYTES: usize = 1 << 20;
 /// The maximum number of rows that an iterator steps over before it seeks instead.
 const STEPS_MAX: usize = 8;
+/// After this many keys of a lease, their records are read in one walk, as long as they are neighbours. If they are not, that is tried
+/// again after twice as many.
+const WALKED_KEYS_MIN: usize = 32;
 
 impl EngineReader<'_> {
     /// Visits the live records of `range` that have `lease` attached, in key order. The records are from one moment only if the reader has
-    /// a snapshot.
-    pub fn scan_attached(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
+    /// a snapshot. They may lack their values, unless those are asked for.
+    pub fn scan_attached(
+        &self,
+        lease: i64,
+        range: &KeyRange,
+        with_values: bool,
+        visit: Visit<'_>,
+    ) -> Result<(), Damaged> {
         if range.is_empty() {
             return Ok(());
         }
@@ -55,17 +66,25 @@ impl EngineReader<'_> {
         }
         let mut rows = self.rows(ATTACHED, options);
         rows.seek(start);
+        let (mut keys, mut seen) = (BytesArena::default(), 0_usize);
+        let mut walk: Option<StoredRows<'_>> = None;
         while let Some(row) = rows.key()? {
             let (found, key) = key::split_attached_key(row).ok_or_else(|| bad_key_error(row))?;
             debug_assert_eq!(found, lease, "{row:02x?} lies in the range of another lease");
-            if let Some(value) = self.live(key)? {
-                let live = decode_live(key, &value)?;
-                if live.head.lease == lease {
-                    let record = decode_record(key, live.record)?;
-                    if visit(&Bytes::copy_from_slice(key), &record).is_break() {
-                        break;
-                    }
+            seen += 1;
+            if walk.is_none() && seen >= WALKED_KEYS_MIN && seen.is_power_of_two() {
+                let rest = KeyRange { start: Bytes::copy_from_slice(key), end: range.end.clone() };
+                walk = Some(self.rows_of_latest(&rest, true));
+            }
+            let record = match walk.as_mut().and_then(|walk| walk.step_to(key)) {
+                Some(value) => record_with(lease, key, value, with_values)?,
+                None => {
+                    walk = None;
+                    self.live(key)?.map_or(Ok(None), |value| record_with(lease, key, &value, with_values))?
                 }
+            };
+            if record.is_some_and(|record| visit(&keys.copy(key), &record).is_break()) {
+                break;
             }
             rows.next();
         }
@@ -123,6 +142,18 @@ impl EngineSnapshot {
         }
         Ok((found, next))
     }
+}
+
+/// The record in `value`, the row of `key` in `latest`, if it has `lease` attached.
+fn record_with(lease: i64, key: &[u8], value: &[u8], with_value: bool) -> Result<Option<Record>, Damaged> {
+    let live = decode_live(key, value)?;
+    if live.head.lease != lease {
+        return Ok(None);
+    }
+    if with_value {
+        return decode_record(key, live.record).map(Some);
+    }
+    Ok(Some(Record::with_head(live.head, Bytes::new())))
 }
 
 fn has_lease(reader: &EngineReader<'_>, key: &[u8], lease: i64) -> Result<bool, Damaged> {

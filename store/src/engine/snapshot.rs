@@ -143,7 +143,7 @@ impl BaseView for EngineSnapshot {
     }
 
     fn attached(&self, lease: i64, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        self.reader().scan_attached(lease, range, visit)
+        self.reader().scan_attached(lease, range, true, visit)
     }
 
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged> {

@@ -135,6 +135,8 @@ pub fn agree(data: &RegionData, side: &Region, model: &Leased, random: &mut Test
                 let found = visited(&mut |visit| view.attached(lease, &inside, visit));
                 assert_eq!(found, expected, "lease {lease} in {inside:?}");
             }
+            let listed = visited(&mut |visit| data.attached_keys(lease, &inside, visit));
+            assert!(listed.iter().map(|(key, _)| key).eq(expected.iter().map(|(key, _)| key)), "lease {lease}");
             if !inside.is_empty() {
                 let mut scanned = scanned(&snapshot, &inside, i64::MAX);
                 scanned.retain(|(_, record)| record.lease == lease);
@@ -220,6 +222,29 @@ fn index_and_walk_agree_while_keys_change_and_regions_split() {
         }
         assert_eq!(sides.len(), 5);
     }
+}
+
+#[test]
+fn a_walk_over_neighbours_notices_gaps_and_a_listing_copies_no_values() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let db = open(&dir);
+    let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
+    let mut model = Leased { revision: 2, ..Default::default() };
+    // The walk meets keys of another lease, a row without a record, and a row whose record has no lease.
+    let lease_of = |n: u64| [1, 2, 0][usize::from((40..43).contains(&n)) + 2 * usize::from(n == 150)];
+    let changes = (0..300).filter(|n| *n != 80).map(|n| model.put(key(n), lease_of(n))).collect();
+    let txn = TxnEffect { revision: 2, changes, subs: Vec::new() };
+    data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
+    let family = db.cf_handle(ATTACHED).expect("a family of the engine");
+    for n in [80, 150] {
+        db.put_cf(family, StoredKey::Attached { lease: 1, key: key(n) }.encode(), b"").expect("written");
+    }
+    let whole = region().range();
+    let mut expected = model.attached(1, &whole);
+    assert_eq!(expected.len(), 295);
+    assert_eq!(visited(&mut |visit| data.attached(1, &whole, visit)), expected);
+    expected.iter_mut().for_each(|(_, record)| record.value.clear());
+    assert_eq!(visited(&mut |visit| data.attached_keys(1, &whole, visit)), expected);
 }
 
 #[test]

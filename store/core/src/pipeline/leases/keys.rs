@@ -58,7 +58,6 @@ impl LeaseKeyListing {
         if self.found.count == 0 {
             self.found.first = key.clone();
         }
-        self.found.last = key.clone();
         self.found.count += 1;
         self.bytes += key.len() + 8;
         self.found.keys.push(key.clone());
@@ -87,9 +86,11 @@ impl<R, W> Evaluator<'_, R, W> {
             self.park(head, Vec::new());
             return Ok(());
         }
-        // A client gets the keys of one moment, unless there are very many.
-        let is_shared = close || listing.found.count > 0;
-        let most = if is_shared { self.leader_state.lease_scan_budget.share() } else { eval_records_max() };
+        let budget = &self.leader_state.lease_scan_budget;
+        // A client gets the keys of one moment, unless there are very many. Its later pages are as large while no other listing waits,
+        // because each costs a bound.
+        let is_shared = close || listing.found.count > 0 && budget.is_contended();
+        let most = if is_shared { budget.share() } else { eval_records_max() };
         let listed = self.list_more(id, &mut listing, most);
         let more = !self.readable(&mut head.to, listed)?;
         let found = AttachedKeysResponse { revision: BEFORE, more, ..listing.found };
@@ -161,7 +162,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let (mut left, mut is_whole) = (most, true);
         while !range.is_empty() {
             let mut next: Option<Bytes> = None;
-            self.view().attached(id, &range, &mut |key, _| {
+            self.view().attached_keys(id, &range, &mut |key, _| {
                 next = listing.skipped.end_at(key).or_else(|| deleted.iter().find_map(|keys| keys.end_at(key)));
                 is_whole = next.is_some() || left > 0 && !listing.is_full_page();
                 if next.is_some() || !is_whole {
@@ -174,6 +175,9 @@ impl<R, W> Evaluator<'_, R, W> {
             let Some(next) = next.filter(|next| !next.is_empty()) else { break };
             self.leader_state.lease_scan_budget.count(1);
             range.start = next;
+        }
+        if let Some(last) = listing.found.keys.last() {
+            listing.found.last = last.clone();
         }
         self.leader_state.lease_scan_budget.count(most - left);
         Ok(is_whole)

@@ -46,6 +46,11 @@ impl LeaseScanBudget {
         turn_keys().div_ceil(self.sharers.clamp(1, SHARES_MAX))
     }
 
+    /// Whether several commands have waited for this turn.
+    pub fn is_contended(&self) -> bool {
+        self.sharers > 1
+    }
+
     /// Whether no more keys may be read in this turn.
     pub fn is_over(&self) -> bool {
         self.next.is_some() || self.read >= turn_keys()

@@ -41,6 +41,19 @@ fn pages_add_up_to_all_keys() {
     }
 }
 
+#[test]
+fn later_pages_of_a_query_are_large_unless_others_wait() {
+    for (others, expected) in [(0, RECORDS_READ_MAX), (1, TURN_KEYS / 2)] {
+        let (mut script, keys) = with_many_keys();
+        script.work(2, first_page(7, true));
+        script.page(2);
+        let after = ListedKeys { count: 1, first: keys[0].clone(), last: keys[0].clone(), skipped: Vec::new() };
+        script.work(3, LeaseCommand::Keys { id: 7, close: false, after }.into());
+        (0..others).for_each(|_| script.work(4, first_page(7, true)));
+        assert_eq!(script.page(3).0.keys, keys[1..=expected]);
+    }
+}
+
 /// Otherwise it would take a healthy region for lost.
 #[test]
 fn a_revocation_gets_its_page_soon_behind_many_others() {
