@@ -1,5 +1,6 @@
 //! The keys of a lease, from every region that may have some. Regions list them in pages.
 
+use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::{
     AttachedKeysRequest, AttachedKeysResponse, LeaseRange, ListedKeys, region_request, region_response,
@@ -16,7 +17,7 @@ use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 
 /// The number of regions that are asked in parallel.
-const FANOUT: usize = 16;
+const FANOUT: usize = 64;
 /// The memory that a key takes besides its name, in bytes. The name is in memory twice while the response is encoded.
 const KEY_BYTES: usize = 128;
 
@@ -32,28 +33,35 @@ pub async fn of_lease(
     skipped: &[KeyRange],
     timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
-    let paid = &ListCharge::default();
-    let asked: Vec<_> = ranges
-        .into_iter()
-        .map(|range| keys_in(context, paid, id, KeyRange { start: range.start, end: range.end }, skipped, timeouts))
-        .collect();
-    let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
-    let mut keys: Vec<Bytes> = found.into_iter().flatten().collect();
+    let spans = ranges.into_iter().map(|range| KeyRange { start: range.start, end: range.end }).collect();
+    let paid = ListCharge::default();
+    let mut keys = keys_in(context, &paid, id, spans, skipped, timeouts).await?;
     keys.sort_unstable();
     Ok(keys)
 }
 
-/// The keys in all regions that overlap `span`.
+/// The keys in all regions that overlap `spans`, which are in order. Each region is asked once, because it lists all its keys.
 fn keys_in<'a>(
     context: &'a ProxyContext,
     paid: &'a ListCharge,
     id: i64,
-    span: KeyRange,
+    spans: Vec<KeyRange>,
     skipped: &'a [KeyRange],
     timeouts: Timeouts,
 ) -> BoxFuture<'a, Result<Vec<Bytes>, Status>> {
     Box::pin(async move {
-        let pieces = context.regions.split_by_region(&span, timeouts).await?;
+        let lookups: Vec<_> = spans.iter().map(|span| context.regions.split_by_region(span, timeouts)).collect();
+        let routed: Vec<_> = futures::stream::iter(lookups).buffered(FANOUT).try_collect().await?;
+        let mut pieces: Vec<(RegionId, KeyRange)> = Vec::new();
+        for (route, piece) in routed.into_iter().flatten() {
+            if skipped.iter().any(|range| range.contains_range(&piece)) {
+                continue;
+            }
+            match pieces.last_mut().filter(|(region, _)| *region == route.region) {
+                Some((_, joined)) => joined.end = piece.end,
+                None => pieces.push((route.region, piece)),
+            }
+        }
         let asked: Vec<_> =
             pieces.into_iter().map(|(_, piece)| keys_of_piece(context, paid, id, piece, skipped, timeouts)).collect();
         let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
@@ -70,17 +78,16 @@ async fn keys_of_piece(
     skipped: &[KeyRange],
     timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
-    if skipped.iter().any(|range| range.contains_range(&piece)) {
-        return Ok(Vec::new());
-    }
     match list(context, paid, id, &piece, skipped, timeouts).await {
         Ok(region_response::Result::AttachedKeys(response)) => {
-            // Other pieces of the same region are requested separately.
+            // After a merge, the region also lists the keys of other pieces.
             Ok(response.keys.iter().filter(|key| piece.contains(key)).filter_map(strip_user).collect())
         }
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => keys_in(context, paid, id, piece, skipped, timeouts).await,
+        Err(CallError::Spread | CallError::TooLarge) => {
+            keys_in(context, paid, id, vec![piece], skipped, timeouts).await
+        }
     }
 }
 

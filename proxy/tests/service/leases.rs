@@ -266,3 +266,16 @@ async fn the_keys_of_a_lease_are_gathered_from_all_pages() {
     }
     assert_eq!(time_to_live(&mut client(&cluster).await, 7, true).await.keys, ["a", "b"]);
 }
+
+#[tokio::test]
+async fn a_region_with_several_ranges_of_a_lease_is_asked_once() {
+    let cluster = Cluster::local(&[]).await;
+    let range = |start: &[u8], end: &[u8]| LeaseRange { start: user_key(start), end: user_key(end) };
+    let ranges = vec![range(b"a", b"b"), range(b"c", b"d")];
+    let state = LeaseStateResponse { granted_ttl: 60, ranges, ..Default::default() };
+    cluster.world.script(1, StoreBehaviour::Answer(region_response::Result::LeaseState(state)));
+    let page = AttachedKeysResponse { keys: vec![user_key(b"a"), user_key(b"c")], count: 2, ..Default::default() };
+    cluster.world.script(1, StoreBehaviour::Answer(region_response::Result::AttachedKeys(page)));
+    assert_eq!(time_to_live(&mut client(&cluster).await, 7, true).await.keys, ["a", "c"]);
+    assert_eq!(cluster.world.take_calls().iter().filter(|call| call.ends_with("keys")).count(), 1);
+}

@@ -8,7 +8,10 @@ use bytes::Bytes;
 
 /// The maximum number of ranges in a lease's record, because each new range rewrites the whole record. A range need not contain any key of
 /// the lease (rule L1).
-const RANGES_MAX: usize = 16;
+const RANGES_MAX: usize = 256;
+/// The maximum size of their bounds, in bytes, if there are more than [`RANGES_OF_ANY_SIZE`].
+const BOUNDS_BYTES_MAX: usize = 32 << 10;
+const RANGES_OF_ANY_SIZE: usize = 16;
 
 pub fn key_ranges(ranges: &[LeaseRange]) -> impl Iterator<Item = KeyRange> {
     ranges.iter().map(|range| KeyRange { start: range.start.clone(), end: range.end.clone() })
@@ -19,7 +22,7 @@ pub fn covers(row: &StoredLease, range: &KeyRange) -> bool {
     key_ranges(&row.ranges).any(|held| held.contains_range(range))
 }
 
-/// Adds `range` to `ranges`, which stay in order, and still neither overlap nor touch. Beyond [`RANGES_MAX`], the narrowest gaps are
+/// Adds `range` to `ranges`, which stay in order, and still neither overlap nor touch. If they are too many, the narrowest gaps are
 /// closed, because a revocation has to ask every region in a closed gap.
 pub fn add_range(ranges: &mut Vec<LeaseRange>, range: &KeyRange) {
     let (mut start, mut end) = (range.start.clone(), range.end.clone());
@@ -33,10 +36,15 @@ pub fn add_range(ranges: &mut Vec<LeaseRange>, range: &KeyRange) {
     });
     let at = ranges.partition_point(|held| held.start < start);
     ranges.insert(at, LeaseRange { start, end });
-    while ranges.len() > RANGES_MAX {
+    while are_too_many(ranges) {
         let at = (1..ranges.len()).min_by_key(|at| distance(&ranges[at - 1].end, &ranges[*at].start)).unwrap_or(1);
         ranges[at - 1].end = ranges.remove(at).end;
     }
+}
+
+fn are_too_many(ranges: &[LeaseRange]) -> bool {
+    let bytes = || ranges.iter().map(|range| range.start.len() + range.end.len()).sum::<usize>();
+    ranges.len() > RANGES_MAX || ranges.len() > RANGES_OF_ANY_SIZE && bytes() > BOUNDS_BYTES_MAX
 }
 
 /// Roughly how far apart two keys are: by the position of their first difference, and then by its size.
@@ -86,6 +94,16 @@ mod tests {
         assert_eq!(seen(&outside(&ranges, &range("q", "y"))), [range("a", "p"), range("y", "")]);
         add_range(&mut ranges, &range("", ""));
         assert_eq!(seen(&ranges), [range("", "")]);
+    }
+
+    #[test]
+    fn a_scattered_lease_names_only_its_own_regions_while_their_bounds_are_short() {
+        for (length, expected) in [(60, 64), (512, 32), (10_000, RANGES_OF_ANY_SIZE)] {
+            let bound = |at: usize| Bytes::from(format!("{at:0length$}"));
+            let mut ranges = Vec::new();
+            (0..64).for_each(|at| add_range(&mut ranges, &KeyRange { start: bound(15 * at), end: bound(15 * at + 1) }));
+            assert_eq!(ranges.len(), expected);
+        }
     }
 
     #[test]
