@@ -203,6 +203,7 @@ impl RegionReporter {
             // Placement takes 0 for an empty region.
             None => size_to_report(last.approximate_keys, (next.keys + leases).max(u64::from(next.bytes > 0)), 0),
         };
+        report.are_keys_estimated = exact_keys.is_none() && report.approximate_keys > 0;
         report.is_uncounted = !rates.is_counted();
         report.ops_per_second = rate_to_report(last.ops_per_second, rates.ops(), OPS_LEAST);
         report.written_per_second = rate_to_report(last.written_per_second, rates.bytes(), BYTES_LEAST);

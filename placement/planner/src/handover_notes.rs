@@ -22,6 +22,8 @@ pub enum HandoverNote {
     Move { region: RegionId, by: String, stores: Vec<StoreId>, leader: Option<StoreId> },
     /// The region's replicas differ, so schedulers leave it alone.
     Mismatch { region: RegionId },
+    /// An administrator has split the region off, and it has never had a key, so it is not merged.
+    PreSplit { region: RegionId },
 }
 
 impl HandoverNote {
@@ -38,6 +40,7 @@ impl HandoverNote {
                 leader: Some(StoreId(note.leader_store_id)).filter(|id| id.is_valid()),
             },
             Note::Mismatch(note) => Self::Mismatch { region: RegionId(note.region_id) },
+            Note::PreSplit(note) => Self::PreSplit { region: RegionId(note.region_id) },
         })
     }
 
@@ -57,6 +60,7 @@ impl HandoverNote {
                 leader_store_id: leader.map_or(0, |id| id.0),
             }),
             Self::Mismatch { region } => Note::Mismatch(planner_note::Mismatch { region_id: region.0 }),
+            Self::PreSplit { region } => Note::PreSplit(planner_note::PreSplit { region_id: region.0 }),
         };
         PlannerNote { note: Some(note) }
     }
@@ -76,7 +80,8 @@ pub fn write(planner: &Planner) -> BTreeSet<HandoverNote> {
     });
     let chosen = map.chosen_leaders.iter().map(|(&region, &store)| HandoverNote::Leader { region, store });
     let mismatches = map.differing().iter().map(|&region| HandoverNote::Mismatch { region });
-    weak.chain(chosen).chain(spreading).chain(moves).chain(mismatches).collect()
+    let pre_splits = map.pre_splits().iter().map(|&region| HandoverNote::PreSplit { region });
+    weak.chain(chosen).chain(spreading).chain(moves).chain(mismatches).chain(pre_splits).collect()
 }
 
 /// Takes over one note of an earlier leader.
@@ -92,6 +97,7 @@ pub fn read(map: &mut RegionMap, note: &HandoverNote, now_ms: u64) {
             map.interrupted.insert(region, (by, TargetPlacement { stores, leader }));
         }
         HandoverNote::Mismatch { region } => map.add_differing(region),
+        HandoverNote::PreSplit { region } => map.add_pre_split(region),
     }
 }
 

@@ -35,6 +35,7 @@ mod changes;
 mod completeness;
 mod copysets;
 mod cover;
+mod deletes;
 mod index;
 mod keys;
 mod leader_churn;
@@ -42,6 +43,7 @@ mod load_shares;
 mod merged;
 mod mismatches;
 mod partial_reports;
+mod pre_splits;
 mod region;
 mod removed_peers;
 mod reports;
@@ -117,6 +119,8 @@ pub struct RegionMap {
     pub scatter: super::scatter_state::ScatterState,
     /// The stores that administrators have made leaders of regions, as long as they lead them.
     pub(super) chosen_leaders: BTreeMap<RegionId, StoreId>,
+    /// See `pre_splits`.
+    pre_splits: BTreeSet<RegionId>,
     /// Moves of an earlier leader of placement that are not resumed yet, each with the name of its origin.
     pub(super) interrupted: BTreeMap<RegionId, (String, TargetPlacement)>,
     /// The load of all regions that have too little to report it.
@@ -352,7 +356,8 @@ impl RegionMap {
         let half = if is_whole { known.reported.halved() } else { known.reported.clone() };
         let leader = right.peer_on(store).map_or(PeerId::INVALID, |peer| PeerId(peer.id));
         self.place(half.with(left), source, now_ms);
-        let right = ReportedRegion { leader, term: 0, catching_up: Vec::new(), ..half.with(right) };
+        let right =
+            ReportedRegion { leader, term: 0, catching_up: Vec::new(), keys_estimated: true, ..half.with(right) };
         self.place(right, source, now_ms);
     }
 
@@ -377,12 +382,13 @@ impl RegionMap {
         }
     }
 
-    /// Forgets the chosen leaders of regions that have another one now, or have ended.
+    /// Forgets administrators' choices that no longer apply: the leaders of regions that have another one now or have ended, and pre-splits.
     pub(super) fn forget_lost_choices(&mut self) {
         let (is_whole, regions) = (self.complete_map().is_ok(), &self.regions);
         self.chosen_leaders.retain(|id, store| {
             regions.get(id).map_or(!is_whole, |region| [*store, StoreId::INVALID].contains(&region.leader_store()))
         });
+        self.forget_used_pre_splits(is_whole);
     }
 
     /// An operator of this priority on a region has failed. The region rests for a while, longer each time.

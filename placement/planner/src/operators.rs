@@ -217,6 +217,7 @@ impl OperatorController {
         let (goal, with) = (plan.goal.clone(), plan.with);
         let operator = Operator::new(id, plan, region, now_ms);
         let region = operator.plan.region;
+        map.on_plan_started(&operator.plan);
         let replaced = OperatorOutcome::Replaced(format!("preempted by {id}, which has higher priority"));
         self.end(region, replaced, map, config, now_ms);
         self.active.insert(region, operator);

@@ -2,6 +2,7 @@
 
 mod convergence;
 mod copysets;
+mod deletes;
 mod drain;
 mod empty;
 mod failure_domains;

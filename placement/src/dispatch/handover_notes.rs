@@ -33,7 +33,7 @@ impl OperatorDispatcher {
     fn unsaved_notes(&self, state: &PlacementState) -> Option<ChangeNotes> {
         let (stored, mut wanted) = (state.notes(), self.ready.then(|| handover_notes::write(&self.planner))?);
         if !state.cluster_version().allows(Gate::Since0_7) {
-            wanted.retain(|note| !matches!(note, HandoverNote::Mismatch { .. }));
+            wanted.retain(|note| !matches!(note, HandoverNote::Mismatch { .. } | HandoverNote::PreSplit { .. }));
         }
         (wanted != *stored).then(|| ChangeNotes {
             added: wanted.difference(stored).map(HandoverNote::to_stored).collect(),

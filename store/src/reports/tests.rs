@@ -72,6 +72,7 @@ async fn a_few_small_keys_are_reported_exactly() {
         scene.regions.get(RegionId(1)).expect("just created").data().build_counts().expect("readable");
         let report = gather(&mut reports, &scene, true).remove(0);
         assert!(report.approximate_keys == keys && report.approximate_bytes > 0, "{report:?}");
+        assert!(!report.are_keys_estimated, "{report:?}");
     }
     scene.close().await;
 }

@@ -9,6 +9,7 @@ use super::super::priority::PlanPriority;
 use super::super::step::SplitAt;
 use super::RegionMap;
 use super::backoff::RegionBackoff;
+use super::deletes::{DeleteGrowth, LastDelete};
 use super::leader_churn::LeaderChurn;
 use super::reports::{ReportSource, ReportedLoad, ReportedRegion};
 use super::store::StoreAvailability;
@@ -66,6 +67,8 @@ pub struct RegionView {
     pub crowding: u64,
     /// Its replicas are known to differ, so only administrators may change it.
     pub replicas_differ: bool,
+    delete_growth: DeleteGrowth,
+    pub(super) last_delete: Option<LastDelete>,
 }
 
 impl RegionView {
@@ -75,6 +78,8 @@ impl RegionView {
             lagging_since: since(&[], &reported.catching_up, now_ms),
             frozen_since_ms: reported.is_frozen().then_some(now_ms),
             empty_since_ms: (reported.keys == 0).then_some(now_ms),
+            delete_growth: DeleteGrowth::new(&reported),
+            last_delete: LastDelete::after(None, reported.running_delete, now_ms),
             reported,
             source,
             leader_churn: LeaderChurn::default(),
@@ -113,6 +118,8 @@ impl RegionView {
         if range != before {
             self.on_range_changed(now_ms);
         }
+        self.delete_growth.update(&self.reported, &reported, now_ms);
+        self.last_delete = LastDelete::after(self.last_delete, reported.running_delete, now_ms);
         self.reported = reported;
     }
 
@@ -188,9 +195,19 @@ impl RegionView {
         is_quiet && self.is_confirmed() && self.reported.keys == 0 && self.reported.bytes <= NO_DATA_BYTES_MAX
     }
 
+    /// Its size without the temporary growth that deletes cause.
+    pub fn lasting_bytes(&self) -> u64 {
+        self.reported.bytes - self.delete_growth.bytes(&self.reported)
+    }
+
+    /// Whether all its data is history, which a compaction will drop.
+    pub fn has_only_history(&self) -> bool {
+        self.reported.keys == 0 && self.reported.bytes > REGION_BYTES_MIN
+    }
+
     /// Its size in sums of bytes.
     pub fn weight_bytes(&self) -> u64 {
-        self.reported.bytes.max(REGION_BYTES_MIN)
+        self.lasting_bytes().max(REGION_BYTES_MIN)
     }
 
     /// Whether a peer responds to its leader, as far as is known, and its store is up.
@@ -244,8 +261,13 @@ impl RegionView {
     /// Whether an operator of this priority may start on it without replacing another one.
     pub fn is_free(&self, priority: PlanPriority, now_ms: u64) -> bool {
         let rests = self.backoff.remaining_ms(priority, now_ms).is_some();
-        let is_held = self.replicas_differ && priority != PlanPriority::Admin;
+        let is_held = (self.replicas_differ && priority != PlanPriority::Admin) || self.waits_for_delete(priority);
         self.goal.is_none() && !rests && !is_held && self.reported.leader.is_valid() && !self.reported.joint
+    }
+
+    /// Whether an operator of this priority waits for the end of a large delete, during which the region's size and load are misleading.
+    fn waits_for_delete(&self, priority: PlanPriority) -> bool {
+        self.reported.running_delete.is_some() && priority <= PlanPriority::Balance
     }
 
     /// Why schedulers leave it alone, if its replicas differ.
@@ -259,6 +281,7 @@ impl RegionView {
     pub fn may_be_split(&self, at: &SplitAt, priority: PlanPriority, now_ms: u64) -> bool {
         let has_rested = |backoff: &RegionBackoff| backoff.remaining_ms(priority, now_ms).is_none();
         self.is_free(priority, now_ms)
+            && self.reported.running_delete.is_none()
             && has_rested(&self.split_backoff)
             && (*at != SplitAt::Load || has_rested(&self.load_split_backoff))
     }
@@ -271,6 +294,9 @@ impl RegionView {
         }
         if let Some(why) = self.mismatch_reason().filter(|_| priority != PlanPriority::Admin) {
             return Some(why);
+        }
+        if self.waits_for_delete(priority) {
+            return Some(format!("{id} is applying a large delete"));
         }
         if let Some(left) = self.backoff.remaining_ms(priority, now_ms) {
             let (seconds, failures) = (left.div_ceil(1_000), self.backoff.failures());

@@ -51,6 +51,8 @@ pub struct ReportedRegion {
     pub bytes: u64,
     /// Approximate number of keys.
     pub keys: u64,
+    /// The keys were not counted, so there may be none although `keys` is above 0.
+    pub keys_estimated: bool,
     pub load: ReportedLoad,
     /// Its leader is new and has not measured the load yet.
     pub uncounted: bool,
@@ -82,6 +84,7 @@ impl ReportedRegion {
             cause,
             bytes: report.approximate_bytes,
             keys: report.approximate_keys,
+            keys_estimated: report.are_keys_estimated,
             load: ReportedLoad { ops: report.ops_per_second, written: report.written_per_second },
             uncounted: report.is_uncounted,
             down: peers(report.down_peers),
@@ -107,6 +110,7 @@ impl ReportedRegion {
             leader_cause: self.cause.into(),
             approximate_bytes: self.bytes,
             approximate_keys: self.keys,
+            are_keys_estimated: self.keys_estimated,
             down_peers: ids(&self.down),
             catching_up: ids(&self.catching_up),
             catch_up_progress: self.catch_up_progress,
@@ -148,6 +152,7 @@ impl ReportedRegion {
             failed_snapshots: self.failed_snapshots.iter().filter(|(id, _)| is_peer(id)).cloned().collect(),
             joint: region.is_joint(),
             frozen: self.frozen.filter(|_| region.region_epoch().version == self.version()),
+            keys_estimated: self.keys_estimated || region.region_epoch().version != self.version(),
             region,
             ..*self
         }

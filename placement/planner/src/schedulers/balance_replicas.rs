@@ -3,7 +3,8 @@
 //! A replica moves only if afterwards the source is still at least as full as the target. So every move reduces the sum of squares over all
 //! stores, and balancing comes to an end. A store that lacks leaders gets leaders with their replicas, and any other gets followers. Of
 //! these, regions that prefer it by the ring go first. Hot regions go last, and not at all while the hot scheduler copies replicas, so
-//! that the two do not move the same region back and forth. No replica moves to a slow store.
+//! that the two do not move the same region back and forth. No replica moves to a slow store. Deletes cause no move:
+//! sums leave out the growth that they cause, and a region with only history stays where it is.
 //!
 //! Before the ring, it counts whether a move suits the cover (`map::cover`). While leaders gather, a region loses its last replica there
 //! only beyond an [`ImbalanceAllowance`].
@@ -147,6 +148,7 @@ fn why_no_move(pass: &SchedulerPass, full: &StoreView, empty: &StoreView) -> Str
                 "nearly empty and balanced by count".to_owned()
             }
             Some(MoveObstacle::Large) => "too large to reduce the difference".to_owned(),
+            Some(MoveObstacle::OnlyHistory) => "with only deleted keys, which a compaction will drop".to_owned(),
             Some(MoveObstacle::Rejected(why)) => format!("without a target, as {why}"),
             Some(MoveObstacle::Crowds) => "constrained by location labels".to_owned(),
             Some(MoveObstacle::LeavesCover) => "needed there for gathering leaders".to_owned(),
@@ -165,6 +167,8 @@ enum MoveObstacle {
     HasPeer,
     /// It is so large that the stores would be no more even afterwards.
     Large,
+    /// It has no keys, so a move would copy only history.
+    OnlyHistory,
     /// The store has missed heartbeats.
     Unresponsive,
     /// The store does not accept it. The text says why.
@@ -181,6 +185,9 @@ fn move_obstacle(
     source: &StoreView,
     target: &StoreView,
 ) -> Option<MoveObstacle> {
+    if region.has_only_history() {
+        return Some(MoveObstacle::OnlyHistory);
+    }
     let bytes = region.weight_bytes() as f64;
     if source.bytes_score() - target.bytes_score() < bytes / source.data_weight + bytes / target.data_weight {
         return Some(MoveObstacle::Large);

@@ -1,7 +1,7 @@
 //! Merges a small region into a small neighbour, after moving it to the neighbour's stores.
 //!
 //! Merged regions stay far below every limit from which regions are split, including the lower one for hot regions. A region whose range
-//! has changed recently is not merged.
+//! has changed recently is not merged, nor is one that was pre-split and never used (`map::pre_splits`).
 //!
 //! Two schedulers share this. `schedulers::merge` takes all small regions, and starts out paused. `merge-empty` takes only regions that
 //! have had no keys during the whole rest, and keeps the borders that the cluster started with.
@@ -63,10 +63,12 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     }
     found.proposal("region", || match any_small {
         true if only_empty => {
-            "empty regions are initial regions, have no small neighbour, or have changed recently".to_owned()
+            "empty regions are initial regions or unused pre-splits, have no small neighbour, or have changed recently"
+                .to_owned()
         }
         false if only_empty => "no region is empty".to_owned(),
-        true => "small regions have no small neighbour, or their range has changed recently".to_owned(),
+        true => "small regions are unused pre-splits, have no small neighbour, or their range has changed recently"
+            .to_owned(),
         false => format!("no region is smaller than {} bytes", config.merge_bytes),
     })
 }
@@ -90,6 +92,7 @@ fn is_mergeable(pass: &SchedulerPass, region: &RegionView) -> bool {
     reported.bytes <= config.merge_bytes
         && reported.keys <= config.merge_keys
         && pass.now_ms.saturating_sub(since_ms) >= config.merge_rest_ms
+        && !pass.map.pre_splits().contains(&region.id())
         && is_movable(pass, region)
 }
 

@@ -1,4 +1,4 @@
-//! Splits regions that have become large, in bytes or keys, or that have too much load.
+//! Splits regions that have become large, in bytes or keys, or that have too much load. Growth that deletes cause does not count.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +14,8 @@ const CHECKED_MAX: usize = 64;
 /// After its range has changed, a region is split by load only after this many times `load_settle_ms`. If clients write ever higher keys,
 /// all load follows the right half, and splits would chase it.
 const LOAD_SPLIT_REST: u64 = 3;
+/// A region that is still written after it has had no keys for this long holds a queue. The write rate of a delete has decayed by then.
+const QUEUE_MS: u64 = 60_000;
 
 pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let (map, config) = (pass.map, pass.config);
@@ -25,7 +27,9 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
         (&map.index().by_ops, config.split_ops, SplitAt::Load, "operations per second"),
     ];
     for (order, limit, at, unit) in measures {
-        for (amount, id) in order.range((limit, RegionId::INVALID)..).rev().take(CHECKED_MAX) {
+        // Deleted regions may stay above the limit for long, and must not hide the others.
+        let above = order.range((limit, RegionId::INVALID)..).rev();
+        for (amount, id) in above.filter(|(_, id)| at == SplitAt::Load || is_too_large(pass, *id)).take(CHECKED_MAX) {
             let Some(region) = map.region(*id).filter(|region| is_splittable(pass, region, &at)) else { continue };
             if !seen.insert(*id) {
                 continue;
@@ -53,8 +57,12 @@ fn idle(pass: &SchedulerPass) -> String {
             region.id()
         );
     }
+    let is_deleted = |id: RegionId| !is_too_large(pass, id);
+    if let Some((_, id)) = index.by_bytes.last().filter(|(bytes, id)| *bytes >= config.split_bytes && is_deleted(*id)) {
+        return format!("{id} is too large only with its deleted keys, so it is not split");
+    }
     if largest >= config.split_bytes || fullest >= config.split_keys || busiest >= config.split_ops {
-        return "the regions that are too large were split recently, or operators are in progress on them".to_owned();
+        return "the regions that are too large were split recently, or operators or large deletes are in progress on them".to_owned();
     }
     format!(
         "no region is too large: the largest has {} of {} MiB, {fullest} of {} keys, {busiest} of {} operations per second",
@@ -63,6 +71,16 @@ fn idle(pass: &SchedulerPass) -> String {
         config.split_keys,
         config.split_ops
     )
+}
+
+/// Whether a region has too many keys or bytes, apart from what deletes have left behind.
+fn is_too_large(pass: &SchedulerPass, id: RegionId) -> bool {
+    let Some(region) = pass.map.region(id) else { return false };
+    let is_queue = |empty_since_ms: u64| {
+        region.reported.load.written > 0 && pass.now_ms.saturating_sub(empty_since_ms) >= QUEUE_MS
+    };
+    region.reported.keys >= pass.config.split_keys
+        || (region.lasting_bytes() >= pass.config.split_bytes && region.empty_since_ms.is_none_or(is_queue))
 }
 
 /// Whether it may be split now. After a split, size and load have to be measured again first.

@@ -61,13 +61,53 @@ fn the_rest_begins_when_the_last_key_is_deleted() {
 }
 
 #[test]
-fn a_split_lasts_for_the_rest_and_a_first_border_for_good() {
+fn a_first_border_lasts_for_good() {
     let mut sim = cluster(&[0, 0]);
     sim.planner.map_mut().first_borders.insert(key(1));
     assert_eq!(regions_after(&mut sim, 2 * REST_TICKS), 2);
-    let plan = OperatorPlan::split(sim.planner.map().region(RegionId(2)).expect("it is known"), SplitAt::Key(key(5)));
+}
+
+/// Starts an administrator's plan, and waits until it is done.
+fn carry_out(sim: &mut Sim, plan: OperatorPlan) {
     let (_, order) = sim.planner.start(plan, sim.now_ms).expect("it may start");
     sim.at(10, order.expect("it is ordered"));
-    assert_eq!(regions_after(&mut sim, REST_TICKS - 1), 3);
-    assert_eq!(regions_after(&mut sim, REST_TICKS), 2);
+    regions_after(sim, 20);
+}
+
+/// One empty region that was split in two. Returns the ids of both halves.
+fn pre_split() -> (Sim, [RegionId; 2]) {
+    let mut sim = cluster(&[0]);
+    sim.tick();
+    let plan = OperatorPlan::split(sim.planner.map().region(RegionId(1)).expect("it is known"), SplitAt::Key(key(5)));
+    carry_out(&mut sim, plan);
+    let halves = Vec::from_iter(sim.regions.keys().copied()).try_into().expect("two halves");
+    (sim, halves)
+}
+
+#[test]
+fn a_pre_split_lasts_until_it_was_used() {
+    let (mut sim, halves) = pre_split();
+    assert_eq!(regions_after(&mut sim, 2 * REST_TICKS), 2);
+    sim.change_leader();
+    assert_eq!(regions_after(&mut sim, 2 * REST_TICKS), 2, "the next leader keeps it, also with `merge` running");
+    for (keys_estimated, regions) in [(true, 2), (false, 1)] {
+        for keys in [1, 0] {
+            for id in halves {
+                sim.change(id, |reported| {
+                    (reported.keys, reported.keys_estimated) = (keys, keys_estimated && keys > 0)
+                });
+            }
+            sim.tick();
+        }
+        assert_eq!(regions_after(&mut sim, 2 * REST_TICKS), regions, "estimated: {keys_estimated}");
+    }
+}
+
+#[test]
+fn an_administrator_can_merge_a_pre_split() {
+    let (mut sim, [left, right]) = pre_split();
+    let known = |id| sim.planner.map().region(id).expect("it is known");
+    let plan = OperatorPlan::merge(known(right), known(left));
+    carry_out(&mut sim, plan);
+    assert_eq!((sim.regions.len(), sim.planner.map().pre_splits().contains(&right)), (1, false));
 }

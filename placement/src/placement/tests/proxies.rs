@@ -333,6 +333,28 @@ async fn health_names_a_running_delete_and_advises_no_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn health_advises_no_restart_while_the_events_of_a_delete_are_awaited() {
+    let mut world = super::scheduling::World::start(1, 3, super::scheduling::paused).await;
+    world.until_ready().await;
+    let mut beats = world.ids.iter().map(|store| world.group.stores.full_beat(*store));
+    let mut beat = beats.find(|beat| !beat.leaders.is_empty()).expect("a leader");
+    beat.leaders[0].running_delete = Some(RunningDelete { revision: 7, keys_left: Some(900) });
+    let held_back_region = beat.leaders[0].region.as_ref().expect("a region").id;
+    world.group.beat(beat).await;
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    world.beat_all().await;
+    // The longer wait began before the delete.
+    for (held_back_ms, severity, text) in [(6_000, "warning", "delete of revision 7"), (42_000, "error", "restart")] {
+        world.group.proxy_beat(ProxyHeartbeatRequest { held_back_region, held_back_ms, ..proxy(50) }).await;
+        let health = world.group.health().await;
+        assert!(health.notices.iter().all(|notice| notice.kind != "large_delete"), "the delete has ended");
+        let found = health.findings.iter().find(|finding| finding.kind == "watches_delayed").expect("a finding");
+        assert!(found.severity == severity && found.text.contains(text), "{found:?}");
+    }
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn health_gives_notice_of_saturated_proxies_but_not_of_a_burst_or_a_busy_machine() {
     let mut world = super::scheduling::World::start(1, 3, super::scheduling::paused).await;
     world.until_ready().await;

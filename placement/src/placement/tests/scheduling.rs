@@ -367,6 +367,17 @@ async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_anot
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pre_split_is_persisted_before_the_response() {
+    let mut world = World::start(1, 3, paused).await;
+    world.until_ready().await;
+    let request = Request::new(AdminSplitRequest { key: Bytes::from_static(b"\x20b"), ..Default::default() });
+    let answer = world.admin().await.region_split(request).await.expect("answered").into_inner();
+    let note = HandoverNote::PreSplit { region: answer.right.expect("it was split").region_id() };
+    assert!(world.group.leader().await.context.replica.read(|state| state.notes().contains(&note)));
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn balance_waits_for_the_first_heartbeat_of_a_new_store() {
     let mut world = World::start(1, 3, lively).await;
     world.until_balanced().await;

@@ -157,7 +157,9 @@ fn note_name(note: &HandoverNote) -> String {
             format!("{NOTE_PREFIX}strength {} {}.{:02}", store.0, percent / 100, percent % 100)
         }
         HandoverNote::Leader { region, store } => format!("{NOTE_PREFIX}leader {} {}", region.0, store.0),
-        HandoverNote::Mismatch { .. } => unreachable!("this note is stored only once `Gate::Since0_7` is open"),
+        HandoverNote::Mismatch { .. } | HandoverNote::PreSplit { .. } => {
+            unreachable!("this note is stored only once `Gate::Since0_7` is open")
+        }
         HandoverNote::Move { region, by, stores, leader } => {
             let stores: Vec<String> = stores.iter().map(|id| id.0.to_string()).collect();
             format!("{NOTE_PREFIX}move {} {by} {} {}", region.0, stores.join(","), leader.map_or(0, |id| id.0))

@@ -64,15 +64,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let held_back_min = election_timing::plus_elections(HELD_BACK_MIN);
     for proxy in cluster_view.leader_cache.liveness.proxies(cluster_view.now) {
         if let Some((region, waited)) = proxy.held_back.filter(|(_, waited)| *waited >= held_back_min) {
-            let who = &proxy.member.name;
-            match cluster_view.map().region(region).and_then(|region| region.reported.running_delete) {
-                Some(delete) => found.warning(Kind::WatchesDelayed, format!(
-                    "watches at {who} have waited {} s for region {region}, which is applying {}: they continue when it is done",
-                    waited.as_secs(),
-                    deletes::describe(delete)
-                )),
-                None => found.error(Kind::WatchesDelayed, waiting_watches(who, region, waited)),
-            }
+            report_delayed_watches(cluster_view, &proxy.member.name, region, waited, found);
         }
         // Stores that are down have findings of their own.
         let speaks = |id: &&StoreId| cluster_view.leader_cache.liveness.is_heartbeating(**id, cluster_view.now);
@@ -100,6 +92,33 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
                 invariant::MARK
             ),
         );
+    }
+}
+
+/// Only a warning if the watches wait for a large delete, because that ends by itself.
+fn report_delayed_watches(
+    cluster_view: &ClusterView<'_>,
+    who: &str,
+    region: RegionId,
+    waited: Duration,
+    found: &mut HealthFindings,
+) {
+    let (map, now_ms) = (cluster_view.map(), cluster_view.leader_cache.dispatch.now_ms());
+    let running = map.region(region).and_then(|region| region.reported.running_delete);
+    let applying =
+        running.map(|delete| format!("which is applying {}: they continue when it is done", deletes::describe(delete)));
+    let sending = || {
+        let revision = map.awaited_delete(region, waited.as_millis() as u64, now_ms)?;
+        Some(format!(
+            "whose store is busy with the large delete of revision {revision}: they continue when its events have arrived"
+        ))
+    };
+    match applying.or_else(sending) {
+        Some(why) => found.warning(
+            Kind::WatchesDelayed,
+            format!("watches at {who} have waited {} s for region {region}, {why}", waited.as_secs()),
+        ),
+        None => found.error(Kind::WatchesDelayed, waiting_watches(who, region, waited)),
     }
 }
 

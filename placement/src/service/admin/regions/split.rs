@@ -16,6 +16,7 @@ use bytes::Bytes;
 use super::operation::{AdminOperation, AdminOperationStep, run_to_completion};
 use super::{AdminFailure, check_quorum, region};
 use crate::context::{LeaderCache, PlacementContext};
+use crate::dispatch::handover_notes;
 
 /// The left and the right region.
 type SplitHalves = (Region, Region);
@@ -41,7 +42,11 @@ pub async fn split(
     }
     check_split_key(&request.key[1..])?;
     let region = Some(RegionId(request.region_id)).filter(|id| id.is_valid());
-    run_to_completion(context, term, &SplitAtKey { key: request.key, region }).await
+    let halves = run_to_completion(context, term, &SplitAtKey { key: request.key, region }).await?;
+    handover_notes::save(context, term).await.map_err(|error| {
+        format!("the region was split, but that was not persisted as a pre-split, so an empty half may be merged again: {error}")
+    })?;
+    Ok(halves)
 }
 
 /// Splits the region that contains this key, so that a new one starts there.
