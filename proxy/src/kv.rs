@@ -1,6 +1,6 @@
 //! etcd's KV service. Each RPC has its own file; this one unpacks requests and completes headers.
 
-mod batch_get;
+pub(crate) mod batch_get;
 pub mod compact;
 pub mod delete_range;
 pub mod large_response;

@@ -1,4 +1,4 @@
-//! Reads many single keys at one revision, with one request for each store. A region that the store has not served, because it is slow
+//! Reads many keys and ranges at one revision, with one request for each store. A region that the store has not served, because it is slow
 //! or has another leader, then gets a request of its own.
 
 use std::collections::BTreeMap;
@@ -10,17 +10,22 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, RegionRequest, RegionResponse, region_request, region_response};
 use braid_proto::span::txn_within;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::deadline::{Timeouts, is_page};
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_client::route_table::Route;
+use braid_world::world;
 use futures::future::try_join_all;
 use tonic::Status;
 
 use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 
-/// The responses at `revision` to those of `ranges` that name one key and no revision. The others are left to the caller, and so are keys
-/// whose region was split meanwhile.
+/// Up to this many ranges of several keys are left to the caller, which reads them in parallel. A store would read them one after the
+/// other, and each may be long.
+const UNBATCHED_RANGES_MAX: usize = 16;
+
+/// The responses at `revision` to those of `ranges` that lie in one region and name no revision. The others are left to the caller, and so
+/// are those whose region was split meanwhile.
 ///
 /// # Errors
 /// The revision has been compacted, or a region did not respond in time.
@@ -31,9 +36,17 @@ pub async fn get_all(
     timeouts: Timeouts,
 ) -> Result<Vec<Option<RangeResponse>>, Status> {
     let mut regions = BTreeMap::new();
-    for (at, get) in ranges.iter().enumerate().filter(|(_, get)| get.range_end.is_empty() && get.revision == 0) {
-        let route = context.regions.find(&user_key(&get.key), timeouts).await?;
-        regions.entry(route.region).or_insert(GetsInRegion { route, places: Vec::new() }).places.push(at);
+    let has_many = ranges.iter().filter(|get| !get.range_end.is_empty()).count() > world::limit(UNBATCHED_RANGES_MAX);
+    for (at, get) in ranges.iter().enumerate() {
+        let span = KeyRange::user(&get.key, &get.range_end);
+        let may_batch = get.revision == 0 && (has_many || get.range_end.is_empty());
+        if !may_batch || span.is_empty() {
+            continue;
+        }
+        let route = context.regions.find(&span.start, timeouts).await?;
+        if route.range.contains_range(&span) {
+            regions.entry(route.region).or_insert(GetsInRegion { route, places: Vec::new() }).places.push(at);
+        }
     }
     let mut stores: BTreeMap<_, Vec<GetsInRegion>> = BTreeMap::new();
     for part in regions.into_values() {
@@ -77,9 +90,12 @@ impl BatchGet<'_> {
             op: Some(region_request::Op::Txn(self.txn(part))),
             ..RegionRequest::default()
         };
-        let (first, together) = (self.get(parts[0].places[0]), parts.iter().map(request).collect());
-        let anchor = user_key(&first.key);
-        let read = ReadRequest { range: Some(first), read_at: self.revision, together, ..ReadRequest::default() };
+        let (first, together) = (parts[0].places[0], parts.iter().map(request).collect());
+        let anchor = user_key(&self.ranges[first].key);
+        // The store reads only `together`. `range` decides how long it may take.
+        let longest = parts.iter().flat_map(|part| &part.places).map(|at| self.get(*at)).find(is_page);
+        let range = longest.or_else(|| Some(self.get(first)));
+        let read = ReadRequest { range, read_at: self.revision, together, ..ReadRequest::default() };
         let op = region_request::Op::Read(read);
         // The parts name epochs, so the request is not repeated on a newer route.
         let within = |_: &KeyRange| {
@@ -117,7 +133,7 @@ impl BatchGet<'_> {
         let op = region_request::Op::Txn(self.txn(part));
         let region_request::Op::Txn(txn) = &op else { unreachable!("built above") };
         let (anchor, within) = (user_key(&self.ranges[part.places[0]].key), |range: &KeyRange| txn_within(txn, range));
-        self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await
+        self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts.renewed()).await
     }
 
     fn txn(&self, part: &GetsInRegion) -> TxnRequest {

@@ -24,6 +24,7 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use crate::context::ProxyContext;
+use crate::kv::batch_get;
 use crate::kv::range::snapshot;
 
 /// Ranges of a transaction that are read in parallel.
@@ -66,6 +67,14 @@ impl OwnWrites {
         parts.push(KeyRange { start, end: span.end.clone() });
         parts.retain(|part| !part.is_empty());
         parts
+    }
+
+    /// The one read that `request` needs after the first `count` changes; `None` if they have wiped a part of its range.
+    fn whole_read(&self, request: &RangeRequest, count: usize) -> Option<RangeRequest> {
+        let span = KeyRange::user(&request.key, &request.range_end);
+        let touched = self.of(&span, count);
+        let read = if touched.0.is_empty() { request.clone() } else { touched.widen(request) };
+        (self.not_range_deleted(&span, count) == [span]).then_some(read)
     }
 
     /// The state of the keys in `span` after the first `count` changes.
@@ -188,6 +197,20 @@ pub async fn read_current(
     read_all(context, unnamed.collect(), own, bound, timeouts).await
 }
 
+/// Reads each range into its response, at the bound, which has all changes that the ranges should see.
+///
+/// # Errors
+/// The bound is compacted, or a region did not respond in time.
+pub async fn read_all_at(
+    context: &ProxyContext,
+    ranges: Vec<(&RangeRequest, &mut RangeResponse)>,
+    bound: ReadBound,
+    timeouts: Timeouts,
+) -> Result<(), Status> {
+    let open = ranges.into_iter().map(|(request, response)| PendingRangeRead { request, response, after: 0 }).collect();
+    read_all(context, open, &OwnWrites::default(), bound, timeouts).await
+}
+
 async fn read_all(
     context: &ProxyContext,
     open: Vec<PendingRangeRead<'_>>,
@@ -197,20 +220,30 @@ async fn read_all(
 ) -> Result<(), Status> {
     let (asked, answers): (Vec<_>, Vec<_>) =
         open.into_iter().map(|open| ((open.request, open.after), open.response)).unzip();
-    let reads = asked.into_iter().map(|(request, after)| read(context, request, own, after, bound, timeouts));
+    let whole: Vec<_> = asked.iter().map(|(request, after)| own.whole_read(request, *after)).collect();
+    let batch: Vec<&RangeRequest> = whole.iter().flatten().collect();
+    let mut batched = Box::pin(batch_get::get_all(context, &batch, bound.revision, timeouts)).await?.into_iter();
+    let reads = asked.into_iter().zip(&whole).map(|((request, after), whole)| {
+        let before = whole.as_ref().and_then(|_| batched.next()).flatten();
+        read(context, request, (own, after), before, bound, timeouts)
+    });
     fill(answers, reads.collect()).await
 }
 
+/// Reads `request` as it is `after` so many of the `own` changes. `batched` is the response to its [`OwnWrites::whole_read`], if there is one.
 async fn read(
     context: &ProxyContext,
     request: &RangeRequest,
-    own: &OwnWrites,
-    after: usize,
+    (own, after): (&OwnWrites, usize),
+    batched: Option<RangeResponse>,
     bound: ReadBound,
     timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let span = KeyRange::user(&request.key, &request.range_end);
     let (touched, parts) = (own.of(&span, after), own.not_range_deleted(&span, after));
+    if let Some(before) = batched {
+        return Ok(if touched.0.is_empty() { before } else { touched.laid_over(request, before) });
+    }
     if touched.0.is_empty() && parts == [span] {
         return read_at(context, request, bound, timeouts).await;
     }
@@ -224,7 +257,7 @@ async fn read(
 ///
 /// # Errors
 /// The revision is compacted, or a region did not respond in time.
-pub async fn read_at(
+async fn read_at(
     context: &ProxyContext,
     request: &RangeRequest,
     bound: ReadBound,
@@ -242,7 +275,7 @@ pub async fn read_at(
 ///
 /// # Errors
 /// The first error of a read.
-pub async fn fill(
+async fn fill(
     answers: Vec<&mut RangeResponse>,
     reads: Vec<impl Future<Output = Result<RangeResponse, Status>>>,
 ) -> Result<(), Status> {

@@ -4,6 +4,8 @@
 //! Two kinds need locks nevertheless. A range between two writes of its keys sees a state that exists at no revision, and only a
 //! coordinator can compute it. And a range with an explicit revision has to be read first, while the transaction can still be stopped.
 
+use std::collections::BTreeMap;
+
 use braid_proto::etcd::etcdserverpb::{
     RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op::Request as Op,
     response_op::Response as Done,
@@ -18,6 +20,7 @@ use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_core::eval::is_separable;
 use braid_world::sabotage;
 use bytes::Bytes;
+use futures::future::try_join_all;
 use tonic::Status;
 
 use super::TxnAttemptError;
@@ -119,7 +122,7 @@ impl<'a> ExecutionPath<'a> {
         let Self { written, open } = self;
         let before = revision - i64::from(!written.is_empty());
         sabotage!(M9, let before = revision);
-        let (mut answers, mut reads) = (Vec::with_capacity(open.len()), Vec::with_capacity(open.len()));
+        let mut by_revision: BTreeMap<i64, Vec<_>> = BTreeMap::new();
         let (mut written, mut later) = (written.into_iter().rev().peekable(), KeySet::default());
         for (at, (request, answer)) in open.into_iter().enumerate().rev() {
             while let Some((span, _)) = written.next_if(|(_, ranges)| *ranges > at) {
@@ -128,11 +131,13 @@ impl<'a> ExecutionPath<'a> {
             let written_later = later.overlaps(&KeyRange::user(&request.key, &request.range_end));
             // Its header shows whether there was a write before it.
             let seen = answer.header.as_ref().map_or(revision, |header| header.revision);
-            let bound = ReadBound { revision: if written_later { before } else { seen }, compacted: 0 };
-            reads.push(range_reads::read_at(context, request, bound, timeouts));
-            answers.push(answer);
+            by_revision.entry(if written_later { before } else { seen }).or_default().push((request, answer));
         }
-        range_reads::fill(answers, reads).await
+        let mut reads = Vec::new();
+        for (revision, ranges) in by_revision {
+            reads.push(range_reads::read_all_at(context, ranges, ReadBound { revision, compacted: 0 }, timeouts));
+        }
+        try_join_all(reads).await.map(drop)
     }
 }
 

@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::pb::region_response;
 use tonic::Code;
 
-use crate::client::{Client, fails, fails_as, keys, range, range_op, revision};
+use crate::client::{Client, fails, fails_as, keys, put_op, range, range_op, revision};
 use crate::cluster::Cluster;
 use crate::world::StoreBehaviour;
 
@@ -139,6 +139,43 @@ async fn a_walk_that_only_filters_by_its_revision_counts_again_only_after_a_writ
     assert_eq!(cluster.world.take_calls(), ["s1 r1 read"]);
     client.put("z", "later").await.expect("served");
     assert_eq!(client.range(page("b")).await.expect("served").count, 12);
+}
+
+/// The ranges in `answer`, without their headers.
+fn ranges_in(answer: TxnResponse) -> Vec<RangeResponse> {
+    let ranges = answer.responses.into_iter().filter_map(|op| match op.response {
+        Some(response_op::Response::ResponseRange(found)) => Some(RangeResponse { header: None, ..found }),
+        _ => None,
+    });
+    ranges.collect()
+}
+
+#[tokio::test]
+async fn many_ranges_of_a_transaction_take_one_request_for_each_store() {
+    let (cluster, mut client) = cluster().await;
+    let bounds = [("a", "c"), ("x", "\0"), ("h", "k"), ("e", "g")].into_iter().cycle();
+    let reads: Vec<_> =
+        bounds.zip(0..120).map(|((key, end), at)| RangeRequest { limit: at % 3, ..range(key, end) }).collect();
+    let expected = |reads: &[RangeRequest]| -> Vec<_> {
+        reads.iter().map(|read| RangeResponse { header: None, ..cluster.world.oracle(read) }).collect()
+    };
+    let txn = |writes: Vec<RequestOp>, reads: &[RangeRequest]| TxnRequest {
+        success: writes.into_iter().chain(reads.iter().cloned().map(range_op)).collect(),
+        ..Default::default()
+    };
+    let answer = client.txn(txn(Vec::new(), &reads)).await.expect("served");
+    assert_eq!(cluster.world.take_calls().len(), 3);
+    assert_eq!(ranges_in(answer), expected(&reads));
+
+    let answer = client.txn(txn(vec![put_op("a1", "new"), put_op("x", "new")], &reads)).await.expect("served");
+    let calls = cluster.world.take_calls();
+    assert!(calls.len() < 20, "{calls:?}");
+    assert_eq!(ranges_in(answer), expected(&reads));
+
+    // Ranges that are empty, or no longer or never were in one region, are read by themselves.
+    cluster.world.split("b");
+    let reads = [reads, vec![range("a", "z"), range("k", "h")]].concat();
+    assert_eq!(ranges_in(client.txn(txn(Vec::new(), &reads)).await.expect("served")), expected(&reads));
 }
 
 #[tokio::test]
