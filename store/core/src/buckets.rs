@@ -220,7 +220,7 @@ impl Buckets {
             return Ok(self.keys);
         }
         let mut keys = 0;
-        let (first, _) = self.find(&range.start);
+        let (first, first_bucket) = self.find(&range.start);
         for (c, chunk) in self.chunks.iter().enumerate().skip(first) {
             if !range.end.is_empty() && *chunk.start() >= range.end {
                 break;
@@ -229,7 +229,8 @@ impl Buckets {
                 keys += chunk.keys;
                 continue;
             }
-            for (b, bucket) in chunk.buckets.iter().enumerate() {
+            let buckets = chunk.buckets.iter().enumerate().skip(if c == first { first_bucket } else { 0 });
+            for (b, bucket) in buckets.take_while(|(_, bucket)| range.end.is_empty() || bucket.start < range.end) {
                 let covered = self.bucket_range(c, b);
                 let part = covered.intersect(range);
                 if bucket.keys == 0 || part.is_empty() {

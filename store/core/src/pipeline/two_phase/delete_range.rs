@@ -40,6 +40,8 @@ const DELETE_CHUNK_BYTES: usize = 1 << 20;
 /// Awaited keys and ranges that one step serves, in all and for one request. Each costs a count.
 const AWAITED_MAX: usize = 64;
 const AWAITED_BY_ONE_MAX: usize = 16;
+/// The keys left are reported once they are in no more ranges than this. Counting a small range costs as much as deleting it.
+const COUNTED_RANGES_MAX: usize = 256;
 /// Ticks between two reports of progress to waiting requests. Far less than their timeout.
 pub const PROGRESS_TICKS: u32 = 4;
 
@@ -242,13 +244,13 @@ impl TxnLock {
     }
 }
 
-/// The number of keys in the ranges of `range_deletes`, unless they cannot be read.
+/// The number of keys in the ranges of `range_deletes`, unless they cannot be read, or the ranges are too many.
 fn count(range_deletes: &[RangeDelete], view: &OverlayView<'_>) -> Option<u64> {
-    range_deletes
-        .iter()
-        .map(range_of)
-        .map(|range| if range.is_single() { Some(1) } else { view.count(&range).ok() })
-        .sum()
+    let ranges = || range_deletes.iter().map(range_of);
+    if ranges().filter(|range| !range.is_single()).nth(COUNTED_RANGES_MAX).is_some() {
+        return None;
+    }
+    ranges().map(|range| if range.is_single() { Some(1) } else { view.count(&range).ok() }).sum()
 }
 
 fn range_of(range_delete: &RangeDelete) -> KeyRange {

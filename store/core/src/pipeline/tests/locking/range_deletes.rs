@@ -154,6 +154,25 @@ fn slow_commits_get_larger_chunks_and_the_rest_is_reported() {
     assert_eq!(left, [7, 6, 5, 4, 0]);
 }
 
+#[test]
+fn many_small_ranges_are_not_counted_again() {
+    let mut script = (0..600).fold(PipelineFixture::leading(10), |script, n| script.with_key(&name(n), "old", 5));
+    let ranges = vec![LockRange { start: key("k"), end: key("l"), exclusive: true }];
+    let request = LockRequest { txn: Some(M), primary: key("a"), ranges, wait: true, ..Default::default() };
+    let (token, _) = script.locked(1, Command::Lock(request));
+    let wipe = |(n, first_sub)| RangeDelete { start: key(&name(n)), end: key(&(name(n) + "/")), first_sub, lease: 0 };
+    let wipes = (0..600).zip(0..).map(wipe).collect();
+    script.work(2, commit(30, TxnShare { wipes, ..share(token, "k", Vec::new(), Vec::new()) }));
+    let row = script.proposed();
+    script.apply(row);
+    let mut left = Vec::new();
+    while let Some(delete) = script.pipeline.running_delete() {
+        left.push(delete.keys_left);
+        step(&mut script);
+    }
+    assert_eq!(left, [None, None, Some(0)]);
+}
+
 /// M8
 #[test]
 fn puts_are_applied_and_readable_before_delete_range() {
