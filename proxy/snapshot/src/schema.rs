@@ -52,13 +52,19 @@ impl RevisionKey {
 
     pub fn encode(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(PLACE + 1);
+        self.encode_into(&mut out);
+        out
+    }
+
+    /// Replaces the content of `out`.
+    pub fn encode_into(self, out: &mut Vec<u8>) {
+        out.clear();
         out.extend_from_slice(&self.revision.to_be_bytes());
         out.push(b'_');
         out.extend_from_slice(&self.sub.to_be_bytes());
         if self.deleted {
             out.push(b't');
         }
-        out
     }
 
     /// Decodes a place; `None` if the bytes are not one.

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A run consists of two files, heads and bodies, because the size of the output has to be computed before it is written, and that requires
-//! only the heads. The files have no name, so nothing is left behind, however the process ends.
+//! only the heads. The files have no name, so nothing is left behind, however the process ends. A single run stays in memory.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashSet};
@@ -74,12 +74,27 @@ impl VersionHeader {
 /// Accepts versions in any order.
 pub struct Spool {
     dir: SpoolDir,
-    /// Heads of the run in memory, with the positions of their bodies.
-    heads: Vec<(VersionHeader, usize)>,
-    bodies: Vec<u8>,
+    memory: MemoryRun,
     run_bytes: usize,
     tiers: Vec<Vec<SpoolRun>>,
     leases: HashSet<i64>,
+}
+
+#[derive(Default)]
+struct MemoryRun {
+    /// With the positions of their bodies.
+    heads: Vec<(VersionHeader, usize)>,
+    bodies: Vec<u8>,
+}
+
+impl MemoryRun {
+    fn sort(&mut self) {
+        self.heads.sort_unstable_by_key(|(head, _)| head.place);
+    }
+
+    fn versions(&self) -> impl Iterator<Item = (VersionHeader, &[u8])> {
+        self.heads.iter().map(|&(head, begin)| (head, &self.bodies[begin..begin + head.bytes as usize]))
+    }
 }
 
 struct SpoolDir {
@@ -90,6 +105,8 @@ struct SpoolDir {
 
 /// All versions, sorted.
 pub struct Spooled {
+    /// Empty, unless there are no `runs`.
+    memory: MemoryRun,
     runs: Vec<SpoolRun>,
     leases: HashSet<i64>,
     floor: i64,
@@ -113,14 +130,7 @@ impl Spool {
     /// An empty spool with its files in `path`, whose disk a store may be using.
     pub fn new(path: PathBuf) -> Self {
         let dir = SpoolDir { path, free_bytes_kept: free_space::SPOOL_LEAVES };
-        Self {
-            dir,
-            heads: Vec::new(),
-            bodies: Vec::new(),
-            run_bytes: RUN_BYTES,
-            tiers: Vec::new(),
-            leases: HashSet::new(),
-        }
+        Self { dir, memory: MemoryRun::default(), run_bytes: RUN_BYTES, tiers: Vec::new(), leases: HashSet::new() }
     }
 
     pub fn with_runs_of(self, run_bytes: usize) -> Self {
@@ -136,11 +146,12 @@ impl Spool {
             } else if until == 0 && kv.lease != 0 {
                 self.leases.insert(kv.lease);
             }
-            let (begin, bytes) = (self.bodies.len(), kv.encoded_len());
+            let MemoryRun { heads, bodies } = &mut self.memory;
+            let (begin, bytes) = (bodies.len(), kv.encoded_len());
             let bytes = u32::try_from(bytes).map_err(|_| io::Error::other("a value exceeds 4 GiB"))?;
-            kv.encode(&mut self.bodies).map_err(io::Error::other)?;
-            self.heads.push((VersionHeader { place, until, bytes }, begin));
-            if self.bodies.len() + self.heads.len() * size_of::<(VersionHeader, usize)>() >= self.run_bytes {
+            kv.encode(bodies).map_err(io::Error::other)?;
+            heads.push((VersionHeader { place, until, bytes }, begin));
+            if bodies.len() + heads.len() * size_of::<(VersionHeader, usize)>() >= self.run_bytes {
                 self.end_run()?;
             }
         }
@@ -148,25 +159,28 @@ impl Spool {
     }
 
     pub fn finish(mut self) -> io::Result<Spooled> {
+        if self.tiers.is_empty() {
+            self.memory.sort();
+            return Ok(Spooled { memory: self.memory, runs: Vec::new(), leases: self.leases, floor: 0 });
+        }
         self.end_run()?;
         let mut runs: Vec<SpoolRun> = self.tiers.into_iter().flatten().collect();
         while runs.len() > RUNS_MERGED {
             let merged = merge(&self.dir, runs.drain(..RUNS_MERGED).collect())?;
             runs.push(merged);
         }
-        Ok(Spooled { runs, leases: self.leases, floor: 0 })
+        Ok(Spooled { memory: MemoryRun::default(), runs, leases: self.leases, floor: 0 })
     }
 
     fn end_run(&mut self) -> io::Result<()> {
-        if self.heads.is_empty() {
+        if self.memory.heads.is_empty() {
             return Ok(());
         }
-        self.heads.sort_unstable_by_key(|(head, _)| head.place);
-        let mut run = SpoolRunWriter::begin(&self.dir, self.bodies.len() as u64)?;
-        for (head, begin) in self.heads.drain(..) {
-            run.add(head, &self.bodies[begin..begin + head.bytes as usize])?;
-        }
-        self.bodies.clear();
+        self.memory.sort();
+        let mut run = SpoolRunWriter::begin(&self.dir, self.memory.bodies.len() as u64)?;
+        self.memory.versions().try_for_each(|(head, body)| run.add(head, body))?;
+        self.memory.heads.clear();
+        self.memory.bodies.clear();
         let mut run = run.finish()?;
         for tier in 0.. {
             if tier == self.tiers.len() {
@@ -198,9 +212,23 @@ impl Spooled {
         self.leases.clone()
     }
 
-    /// All versions, in order.
-    pub fn read(&mut self) -> io::Result<RunMerger<'_>> {
-        RunMerger::of(&mut self.runs)
+    /// Visits all versions in order. Without `bodies`, only the lengths of their bodies are certain to be correct.
+    pub fn for_each(
+        &mut self,
+        bodies: bool,
+        mut visit: impl FnMut(VersionHeader, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.memory.versions().try_for_each(|(head, body)| visit(head, body))?;
+        let (mut rows, mut body) = (RunMerger::of(&mut self.runs)?, Vec::new());
+        while let Some(head) = rows.next()? {
+            if bodies {
+                rows.body(&mut body)?;
+            } else {
+                body.resize(head.bytes as usize, 0);
+            }
+            visit(head, &body)?;
+        }
+        Ok(())
     }
 }
 
@@ -256,7 +284,7 @@ fn merge(dir: &SpoolDir, mut runs: Vec<SpoolRun>) -> io::Result<SpoolRun> {
 }
 
 /// Merges sorted runs.
-pub struct RunMerger<'r> {
+struct RunMerger<'r> {
     runs: Vec<(BufReader<&'r File>, BufReader<&'r File>)>,
     /// The next head of each run, sorted by place.
     next: BinaryHeap<Reverse<(RevisionKey, usize)>>,
@@ -279,8 +307,7 @@ impl<'r> RunMerger<'r> {
         Ok(merge)
     }
 
-    #[allow(clippy::should_implement_trait, reason = "its body is read by another call")]
-    pub fn next(&mut self) -> io::Result<Option<VersionHeader>> {
+    fn next(&mut self) -> io::Result<Option<VersionHeader>> {
         let Some(Reverse((_, run))) = self.next.pop() else { return Ok(None) };
         let head = self.heads[run].take();
         self.body = head.map(|head| (run, head.bytes));
@@ -289,7 +316,7 @@ impl<'r> RunMerger<'r> {
     }
 
     /// Reads the body of the last version. Either all bodies must be read, or none.
-    pub fn body(&mut self, body: &mut Vec<u8>) -> io::Result<()> {
+    fn body(&mut self, body: &mut Vec<u8>) -> io::Result<()> {
         let Some((run, bytes)) = self.body.take() else { return Ok(()) };
         body.resize(bytes as usize, 0);
         self.runs[run].1.read_exact(body)
@@ -316,33 +343,44 @@ mod tests {
 
     #[test]
     fn versions_come_out_in_order_with_their_bodies_however_many_runs_there_are() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let mut spool = Spool::new(dir.path().into());
-        let total = 70 * 40;
-        for run in 0..70_i64 {
-            let version = |n: i64| {
-                let revision = (n * 70 + run) * 7_919 % total + 1;
-                let kv = KeyValue { key: revision.to_string().into(), mod_revision: revision, ..KeyValue::default() };
-                KeyVersion { kv: Some(kv), sub: 3, deleted: revision % 5 == 0, until: 0 }
-            };
-            spool.add((0..40).map(version).collect()).expect("room");
-            spool.end_run().expect("room");
+        for has_files in [true, false] {
+            let dir = tempfile::tempdir().expect("a folder");
+            // A single run needs no directory.
+            let mut spool = Spool::new(if has_files { dir.path().into() } else { dir.path().join("missing") });
+            let total = 70 * 40;
+            for run in 0..70_i64 {
+                let version = |n: i64| {
+                    let revision = (n * 70 + run) * 7_919 % total + 1;
+                    let kv =
+                        KeyValue { key: revision.to_string().into(), mod_revision: revision, ..KeyValue::default() };
+                    KeyVersion { kv: Some(kv), sub: 3, deleted: revision % 5 == 0, until: 0 }
+                };
+                spool.add((0..40).map(version).collect()).expect("room");
+                if has_files && run < 69 {
+                    spool.end_run().expect("room");
+                }
+            }
+            let mut spooled = spool.finish().expect("room");
+            assert_eq!(std::fs::read_dir(dir.path()).expect("a folder").count(), 0, "no file has a name");
+            let [sized, whole] = [false, true].map(|bodies| {
+                let mut rows = Vec::new();
+                let read = spooled.for_each(bodies, |head, body| {
+                    rows.push((head, body.to_vec()));
+                    Ok(())
+                });
+                read.expect("it can be read");
+                assert_eq!(rows.len() as i64, total);
+                rows
+            });
+            for ((revision, (head, body)), (sized_head, sized_body)) in (1_i64..).zip(whole).zip(sized) {
+                assert_eq!((sized_head, sized_body.len()), (head, body.len()));
+                let kv = KeyValue::decode(&body[..]).expect("a key");
+                assert_eq!((head.place.revision, head.place.deleted), (revision, revision % 5 == 0));
+                assert_eq!(
+                    (kv.key, kv.mod_revision),
+                    (revision.to_string().into(), if revision % 5 == 0 { 0 } else { revision })
+                );
+            }
         }
-        let mut spooled = spool.finish().expect("room");
-        assert_eq!(std::fs::read_dir(dir.path()).expect("a folder").count(), 0, "no file has a name");
-        let mut heads = spooled.read().expect("it can be read");
-        assert_eq!((1..=total).filter(|_| heads.next().expect("it can be read").is_some()).count() as i64, total);
-        let (mut rows, mut body) = (spooled.read().expect("it can be read"), Vec::new());
-        for revision in 1..=total {
-            let head = rows.next().expect("it can be read").expect("all are there");
-            rows.body(&mut body).expect("it can be read");
-            let kv = KeyValue::decode(&body[..]).expect("a key");
-            assert_eq!((head.place.revision, head.place.deleted), (revision, revision % 5 == 0));
-            assert_eq!(
-                (kv.key, kv.mod_revision),
-                (revision.to_string().into(), if revision % 5 == 0 { 0 } else { revision })
-            );
-        }
-        assert_eq!(rows.next().expect("it can be read"), None);
     }
 }

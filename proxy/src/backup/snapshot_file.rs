@@ -118,19 +118,15 @@ impl SnapshotFileMetadata {
     }
 
     fn write_keys<W: Write>(&self, file: &mut BoltWriter<W>, spooled: &mut Spooled, bodies: bool) -> io::Result<()> {
-        let mut rows = spooled.read()?;
-        let (mut body, mut last) = (Vec::new(), 0);
-        while let Some(head) = rows.next()? {
-            if bodies {
-                rows.body(&mut body)?;
-            } else {
-                body.resize(head.bytes as usize, 0);
-            }
+        let (mut key, mut last) = (Vec::new(), 0);
+        spooled.for_each(bodies, |head, body| {
             if head.is_shown_from(self.compacted) {
-                file.put(&head.place.encode(), &body)?;
+                head.place.encode_into(&mut key);
+                file.put(&key, body)?;
                 last = head.place.revision;
             }
-        }
+            Ok(())
+        })?;
         if last < self.revision {
             file.put(&RevisionKey { deleted: true, ..RevisionKey::whole(self.revision) }.encode(), b"")?;
         }

@@ -12,6 +12,7 @@ use braid_store_core::record::Record;
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
 
+use super::arena::BytesArena;
 use super::events::{EventCursor, client_key_value};
 use super::hash::VersionRow;
 use super::snapshot::EngineSnapshot;
@@ -21,6 +22,7 @@ struct VersionPageBuilder {
     rows_max: usize,
     bytes_max: usize,
     versions: Vec<KeyVersion>,
+    copies: BytesArena,
     rows: usize,
     bytes: usize,
     /// Key and position of the previous row: the next newer version, if it has the same key.
@@ -40,8 +42,16 @@ impl EngineSnapshot {
         bytes_max: usize,
     ) -> Result<VersionsResponse, Damaged> {
         let last = before.map(|place| (range.start.clone(), place));
-        let mut page =
-            VersionPageBuilder { revision, rows_max, bytes_max, versions: Vec::new(), rows: 0, bytes: 0, last };
+        let mut page = VersionPageBuilder {
+            revision,
+            rows_max,
+            bytes_max,
+            versions: Vec::new(),
+            copies: BytesArena::default(),
+            rows: 0,
+            bytes: 0,
+            last,
+        };
         let ended = self.walk_before(range, before, &mut |row| page.add(&row))?;
         let floor = self.floor();
         // A value may have been dropped while it was read (rule C2). The delete that ended it stays as long as its row.
@@ -59,7 +69,7 @@ impl VersionPageBuilder {
         let newer = self.last.take().filter(|(key, _)| *key == row.key);
         let (key, newer) = match newer {
             Some((key, place)) => (key, Some(place)),
-            None => (Bytes::copy_from_slice(row.key), None),
+            None => (self.copies.copy(row.key), None),
         };
         if let Some(user) = strip_user(&key) {
             self.show(row, newer, user)?;
@@ -79,7 +89,8 @@ impl VersionPageBuilder {
             self.push(KeyVersion { kv, sub, deleted: true, until: 0 });
         }
         if row.written_at.0 <= self.revision {
-            let kv = Some(client_key_value(key, Record::decode(row.record)?));
+            let (head, value) = Record::split(row.record)?;
+            let kv = Some(client_key_value(key, Record::with_head(head, self.copies.copy(value))));
             self.push(KeyVersion { kv, sub: row.written_at.1, deleted: false, until });
         }
         Ok(())
