@@ -1,21 +1,21 @@
 //! The past events of a region as a watch shows them: in order of revision and position, with values, in pages.
 //!
-//! Where the changes come from, cheapest first:
+//! Where the changes come from ([`sources`] chooses):
 //!
 //! | Source | Complete above | Cost grows with |
 //! |---|---|---|
 //! | the newest changes in memory (`recent_changes`) | its own mark | changes since, a few thousand at most |
-//! | live records and history of a range that has few | the boundary's floor | nothing: a few hundred rows at most |
 //! | the events on disk | the events mark: when the region last got data without its events | changes since, in the region |
-//! | live records and history of the range | the boundary's floor | keys of the range, and their versions |
+//! | live records and history of the range | the boundary's floor | keys of the range, and their changes since |
 //!
 //! The events mark rises when the region gets data without its events: by a split, a merge or a restore. A watch that was under way before,
 //! and continues from a point that is no longer in memory, then needs the last source. After a split, for example, the earlier events are
 //! on disk under the parent's id, and the parent may have moved to other stores by now. It is the only source in which a page costs as much
 //! as the whole past, so one walk serves several pages ([`ChangeReadAhead`]).
 
+mod sources;
+
 use std::collections::{BinaryHeap, VecDeque};
-use std::ops::ControlFlow;
 
 use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
@@ -26,8 +26,9 @@ use braid_store_core::view::Damaged;
 use braid_world::world;
 use bytes::Bytes;
 
+use self::sources::{WalkCredit, WantedChanges};
 use super::changes::{AppliedChange, ChangeKind};
-use super::key::{self, EVENTS, HISTORY};
+use super::key::{self, HISTORY};
 use super::region::RegionData;
 use super::scan::{EngineReader, decode_live, superseded_by};
 use super::snapshot::EngineSnapshot;
@@ -42,11 +43,6 @@ pub fn page_changes() -> usize {
 const PAGE_BYTES: usize = 1 << 20;
 /// The most pages for which changes are read at once.
 const PAGES_AHEAD: usize = 16;
-
-/// A range with at most so many versions is read from these, however much has happened beside it.
-const FEW_VERSIONS: usize = 512;
-/// Events that one page looks at, wanted or not. Then other watches get their turn.
-const PAGE_EVENTS_READ_MAX: usize = 32_768;
 
 /// What an event counts towards a [`HistoryLimit`] besides its encoding.
 const EVENT_OVERHEAD_BYTES: u64 = 256;
@@ -116,8 +112,7 @@ pub struct ChangeReadAhead {
     upto: EventCursor,
     /// Pages that were read from them.
     pages: usize,
-    /// The range has turned out to have too many versions to be read from these.
-    is_large: bool,
+    credit: WalkCredit,
 }
 
 /// What has happened in a range, and up to which revision nothing can be added to it.
@@ -132,8 +127,38 @@ pub struct FrontierSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct OwnedChange {
     position: EventCursor,
-    key: Bytes,
+    /// The internal key, and then the stored record of a put if that was kept.
+    bytes: Bytes,
+    key_len: u32,
     kind: u8,
+}
+
+impl OwnedChange {
+    fn new(position: EventCursor, kind: ChangeKind, key: &[u8], record: &[u8]) -> Self {
+        Self { position, bytes: [key, record].concat().into(), key_len: key.len() as u32, kind: kind as u8 }
+    }
+
+    fn of(change: AppliedChange<'_>) -> Self {
+        Self::new((change.revision, change.sub), change.kind, change.key, &[])
+    }
+
+    fn key(&self) -> Bytes {
+        self.bytes.slice(..self.key_len as usize)
+    }
+
+    fn record(&self) -> Option<&[u8]> {
+        Some(&self.bytes[self.key_len as usize..]).filter(|record| !record.is_empty())
+    }
+
+    fn drop_record(&mut self) {
+        if self.record().is_some() {
+            self.bytes = Bytes::copy_from_slice(&self.bytes[..self.key_len as usize]);
+        }
+    }
+
+    fn memory(&self) -> usize {
+        size_of::<Self>() + self.bytes.len()
+    }
 }
 
 impl RegionData {
@@ -203,7 +228,8 @@ impl EngineSnapshot {
         ahead: &mut ChangeReadAhead,
         quota: &mut HistoryQuota,
     ) -> Result<EventPage, Damaged> {
-        let (changes, mut next) = self.next_changes(range, cursor, upto, quota.changes_max(cursor), ahead)?;
+        let (changes, mut next) =
+            self.next_changes(WantedChanges { range, cursor, upto }, quota.changes_max(cursor), ahead)?;
         let floor = self.floor();
         if covered_revision(cursor) < floor - 1 {
             return Ok(EventPage::Compacted(floor));
@@ -217,7 +243,7 @@ impl EngineSnapshot {
                 if change.position.0 < floor {
                     return Ok(EventPage::Compacted(floor));
                 }
-                return Err(Damaged(format!("the record of {:?} at @{} is missing", change.key, change.position.0)));
+                return Err(Damaged(format!("the record of {:?} at @{} is missing", change.key(), change.position.0)));
             };
             let Some(event) = event else { continue };
             let (revision, sub) = change.position;
@@ -247,7 +273,8 @@ impl EngineSnapshot {
 
     /// The event of a change. The outer `None` means that its value is gone, the inner one that it is not user data.
     fn event(&self, change: &OwnedChange, prev_kv: bool) -> Result<Option<Option<Event>>, Damaged> {
-        let Some(user) = strip_user(&change.key) else { return Ok(Some(None)) };
+        let key = change.key();
+        let Some(user) = strip_user(&key) else { return Ok(Some(None)) };
         let (revision, sub) = change.position;
         let reader = self.reader();
         let mut event = Event::default();
@@ -255,123 +282,18 @@ impl EngineSnapshot {
             event.r#type = EventType::Delete.into();
             event.kv = Some(KeyValue { key: user.clone(), mod_revision: revision, ..KeyValue::default() });
         } else {
-            let Some(record) = version(reader, &change.key, revision, sub)? else { return Ok(None) };
+            let record = match change.record() {
+                Some(kept) => Some(Record::decode(kept)?),
+                None => version(reader, &key, revision, sub)?,
+            };
+            let Some(record) = record else { return Ok(None) };
             event.kv = Some(client_key_value(user.clone(), record));
         }
         if prev_kv && change.kind != ChangeKind::Created as u8 {
-            let found = before(reader, &change.key, revision, &|| self.floor())?;
+            let found = before(reader, &key, revision, &|| self.floor())?;
             event.prev_kv = found.map(|record| client_key_value(user, record));
         }
         Ok(Some(Some(event)))
-    }
-
-    /// The next changes, and where the page after them continues: behind `upto` if these are all.
-    fn next_changes(
-        &self,
-        range: &KeyRange,
-        cursor: EventCursor,
-        upto: i64,
-        most: usize,
-        ahead: &mut ChangeReadAhead,
-    ) -> Result<(Vec<OwnedChange>, EventCursor), Damaged> {
-        if !ahead.is_empty() {
-            return Ok(ahead.page(upto, most));
-        }
-        let published = self.published();
-        let mut found = EarliestChanges::default();
-        if published.recent.complete_above() <= covered_revision(cursor) {
-            _ = published.recent.visit_after(covered_revision(cursor), &mut |change| {
-                let place = (change.revision, change.sub);
-                if place > cursor && place.0 <= upto && range.contains(change.key) {
-                    found.add(owned(change));
-                }
-                ControlFlow::Continue(())
-            });
-        } else if published.events_mark <= covered_revision(cursor) {
-            if ahead.is_large
-                || !self.next_from_versions(range, (cursor, upto), world::limit(FEW_VERSIONS), &mut found)?
-            {
-                ahead.is_large = true;
-                return self.next_from_events(range, cursor, upto, most);
-            }
-        } else {
-            self.next_from_versions(range, (cursor, upto), usize::MAX, &mut found)?;
-        }
-        *ahead = found.finish(upto);
-        Ok(ahead.page(upto, most))
-    }
-
-    fn next_from_events(
-        &self,
-        range: &KeyRange,
-        cursor: EventCursor,
-        upto: i64,
-        most: usize,
-    ) -> Result<(Vec<OwnedChange>, EventCursor), Damaged> {
-        let (mut start, mut end) = (Vec::new(), Vec::new());
-        key::event_key(&mut start, self.region(), cursor.0.max(0), cursor.1);
-        // After every event of the region: revisions never use their highest bit.
-        key::event_key(&mut end, self.region(), -1, 0);
-        let reader = self.reader();
-        let mut options = reader.options();
-        options.set_iterate_upper_bound(end);
-        let mut rows = reader.rows(EVENTS, options);
-        rows.seek(start);
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        let (mut last, mut events_left) = (cursor, world::limit(PAGE_EVENTS_READ_MAX));
-        while let Some((row, value)) = rows.item()? {
-            let change = AppliedChange::decode(row, value)?;
-            if change.revision > upto {
-                break;
-            }
-            if (change.revision, change.sub) > cursor {
-                if found.len() >= most || bytes >= PAGE_BYTES || events_left == 0 {
-                    return Ok((found, last));
-                }
-                (last, events_left) = ((change.revision, change.sub), events_left - 1);
-                if range.contains(change.key) {
-                    bytes += change.key.len();
-                    found.push(owned(change));
-                }
-            }
-            rows.next();
-        }
-        Ok((found, (upto, u32::MAX)))
-    }
-
-    /// Returns false if the range has more than `most` versions, of which large ones count more. What was found does not count then.
-    fn next_from_versions(
-        &self,
-        range: &KeyRange,
-        (cursor, upto): (EventCursor, i64),
-        mut most: usize,
-        found: &mut EarliestChanges,
-    ) -> Result<bool, Damaged> {
-        let range = range.intersect(self.range());
-        let wanted = |place: EventCursor| place > cursor && place.0 <= upto;
-        // Key and position of the previous row: the next newer version, if it has the same key.
-        let (mut newer_key, mut newer) = (Vec::new(), None);
-        let walked = self.walk_all(&range, &mut |row| {
-            let Some(left) = most.checked_sub(1 + row.record.len() / 4_096) else { return Ok(ControlFlow::Break(())) };
-            most = left;
-            if newer_key != row.key {
-                newer_key.clear();
-                newer_key.extend_from_slice(row.key);
-                newer = None;
-            }
-            let deleted = row.superseded.0 > 0 && newer != Some(row.superseded);
-            if deleted && wanted(row.superseded) {
-                found.add(owned_at(row.superseded, ChangeKind::Deleted, row.key));
-            }
-            if wanted(row.written_at) {
-                let head = braid_store_core::record::Record::split(row.record)?.0;
-                let kind = if head.version == 1 { ChangeKind::Created } else { ChangeKind::Updated };
-                found.add(owned_at(row.written_at, kind, row.key));
-            }
-            newer = Some(row.written_at);
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(walked.is_continue())
     }
 }
 
@@ -383,8 +305,12 @@ impl ChangeReadAhead {
 
     /// Prepares it for a later follow, which starts a new turn. Keeps the first changes, up to `bytes_max`, and returns their memory.
     pub fn shrink_to(&mut self, bytes_max: usize) -> usize {
+        if self.changes.iter().map(OwnedChange::memory).sum::<usize>() > bytes_max {
+            // A record can be looked up again, but a change needs another walk.
+            self.changes.iter_mut().for_each(OwnedChange::drop_record);
+        }
         let (mut kept, mut bytes) = (0, 0);
-        for size in self.changes.iter().map(|change| size_of::<OwnedChange>() + change.key.len()) {
+        for size in self.changes.iter().map(OwnedChange::memory) {
             if bytes + size > bytes_max {
                 break;
             }
@@ -417,7 +343,7 @@ impl ChangeReadAhead {
         }
         self.pages += 1;
         if self.is_empty() || self.pages >= PAGES_AHEAD {
-            *self = Self { is_large: self.is_large, ..Self::default() };
+            *self = Self { credit: self.credit, ..Self::default() };
         }
     }
 }
@@ -426,7 +352,7 @@ impl ChangeReadAhead {
 #[derive(Default)]
 struct EarliestChanges {
     heap: BinaryHeap<OwnedChange>,
-    /// Bytes of their keys.
+    /// Bytes of their keys and records.
     bytes: usize,
     /// The lowest position that was dropped.
     end: Option<EventCursor>,
@@ -437,12 +363,12 @@ impl EarliestChanges {
         if self.end.is_some_and(|end| end <= change.position) {
             return;
         }
-        self.bytes += change.key.len();
+        self.bytes += change.bytes.len();
         self.heap.push(change);
         while self.has_too_many()
             && let Some(last) = self.heap.pop()
         {
-            self.bytes -= last.key.len();
+            self.bytes -= last.bytes.len();
             self.end = Some(last.position);
         }
     }
@@ -466,14 +392,6 @@ impl EarliestChanges {
 /// The newest revision that the cursor covers completely.
 pub fn covered_revision(cursor: EventCursor) -> i64 {
     if cursor.1 == u32::MAX { cursor.0 } else { cursor.0 - 1 }
-}
-
-fn owned(change: AppliedChange<'_>) -> OwnedChange {
-    owned_at((change.revision, change.sub), change.kind, change.key)
-}
-
-fn owned_at(place: EventCursor, kind: ChangeKind, key: &[u8]) -> OwnedChange {
-    OwnedChange { position: place, key: Bytes::copy_from_slice(key), kind: kind as u8 }
 }
 
 /// The record written by the put at (`revision`, `sub`).

@@ -27,6 +27,8 @@ use super::snapshot::EngineSnapshot;
 
 /// Rows between two checks whether to continue.
 pub(super) const ROWS_BETWEEN_CHECKS: usize = 1_024;
+/// Unwanted versions of a key that are stepped over before a walk seeks to the next key.
+const OLD_VERSIONS_MAX: usize = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum HashError {
@@ -134,13 +136,33 @@ impl EngineSnapshot {
         before: Option<EventCursor>,
         visit: &mut dyn FnMut(VersionRow<'_>) -> Result<ControlFlow<()>, Damaged>,
     ) -> Result<ControlFlow<()>, Damaged> {
+        self.walk_rows(range, before, 0, visit)
+    }
+
+    /// Like [`Self::walk_all`], but may leave out versions that were superseded at or below the revision `after`.
+    pub(super) fn walk_since(
+        &self,
+        range: &KeyRange,
+        after: i64,
+        visit: &mut dyn FnMut(VersionRow<'_>) -> Result<ControlFlow<()>, Damaged>,
+    ) -> Result<ControlFlow<()>, Damaged> {
+        self.walk_rows(range, None, after, visit)
+    }
+
+    fn walk_rows(
+        &self,
+        range: &KeyRange,
+        before: Option<EventCursor>,
+        after: i64,
+        visit: &mut dyn FnMut(VersionRow<'_>) -> Result<ControlFlow<()>, Damaged>,
+    ) -> Result<ControlFlow<()>, Damaged> {
         let reader = self.reader();
         let mut live = reader.rows_of_latest(range, false);
         let mut old = reader.rows_of_history(range, false);
         if let Some((revision, sub)) = before {
             pass_over(&mut live, &mut old, &range.start, (revision, sub))?;
         }
-        let mut old_key = Vec::new();
+        let (mut old_key, mut unwanted) = (Vec::new(), VersionCounter::default());
         loop {
             let old_row = match old.item()? {
                 Some((row, value)) => {
@@ -165,7 +187,14 @@ impl EngineSnapshot {
                         Damaged(format!("the version of {old_key:02x?} at @{} has no end revision", made.0))
                     })?;
                     let stop = visit(VersionRow { key: &old_key, written_at: made, superseded, record })?;
-                    old.next();
+                    if superseded.0 <= after && unwanted.count(&old_key) >= OLD_VERSIONS_MAX {
+                        // After every version of the key, because revisions begin at 1.
+                        let mut behind = Vec::new();
+                        key::history_key(&mut behind, &old_key, 0, 0);
+                        old.seek(behind);
+                    } else {
+                        old.next();
+                    }
                     stop
                 }
                 (None, None) => break,
@@ -175,6 +204,25 @@ impl EngineSnapshot {
             }
         }
         Ok(ControlFlow::Continue(()))
+    }
+}
+
+/// Counts consecutive versions of one key.
+#[derive(Default)]
+struct VersionCounter {
+    key: Vec<u8>,
+    versions: usize,
+}
+
+impl VersionCounter {
+    /// Counts a version of `key`, and returns how many the key has had.
+    fn count(&mut self, key: &[u8]) -> usize {
+        if self.key != key {
+            key.clone_into(&mut self.key);
+            self.versions = 0;
+        }
+        self.versions += 1;
+        self.versions
     }
 }
 

@@ -86,6 +86,11 @@ impl RecentChanges {
         ControlFlow::Continue(())
     }
 
+    /// How many changes [`Self::visit_after`] looks at.
+    pub fn count_after(&self, after: i64) -> usize {
+        self.chunks.iter().filter(|chunk| chunk.newest > after).map(|chunk| chunk.rows.len()).sum()
+    }
+
     /// The changes of a merged region: `theirs` for the keys that came with `taken`, and these for all others. Each side may also have
     /// changes of the other's keys, from before a split, but not all of them.
     pub fn merged(&self, theirs: &Self, taken: &KeyRange) -> Self {

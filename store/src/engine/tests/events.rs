@@ -153,23 +153,70 @@ fn large_pasts_come_in_pages() {
     assert_eq!((pages, walks), (3, 1), "one walk over all keys finds the changes of several pages");
 }
 
-#[test]
-fn the_events_of_other_keys_are_skipped_for_a_small_range_and_end_a_page_of_a_large_one() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
-    let db = open(&dir);
+fn numbered_key(number: u32) -> Bytes {
+    user_key(format!("k{number:06}").as_bytes())
+}
+
+/// A transaction that creates the keys with these numbers.
+fn creates(revision: i64, numbers: std::ops::Range<u32>) -> TxnEffect {
+    let change =
+        |number| pb::Change { key: numbered_key(number), create_revision: revision, version: 1, ..Default::default() };
+    TxnEffect { revision, changes: numbers.map(change).collect(), subs: Vec::new() }
+}
+
+/// Applies `txns`, and returns the region with none of their changes in memory.
+fn on_disk(dir: &TempDir, txns: &[TxnEffect]) -> RegionData {
+    let db = open(dir);
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    let key = |n: u32| user_key(format!("k{n:06}").as_bytes());
-    let change = |n| pb::Change { key: key(n), create_revision: 2, version: 1, ..Default::default() };
-    let txn = TxnEffect { revision: 2, changes: (0..40_000).map(change).collect(), subs: Vec::new() };
-    data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
-    let reopened = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    for (from, on_first_page) in [(39_990, 10), (39_000, 0)] {
-        let range = KeyRange { start: key(from), end: key(40_000) };
-        let snapshot = reopened.snapshot().expect("readable");
-        let page = snapshot.past_events(&range, (1, u32::MAX), i64::MAX, false, &mut ChangeReadAhead::default());
-        assert!(matches!(page, Ok(EventPage::Events { events, .. }) if events.len() == on_first_page), "from {from}");
-        assert!(past(&reopened, &range, 1).iter().map(|event| event.sub).eq(from..40_000));
+    data.apply(txns, &[], &[], WriteBatch::default()).expect("applied");
+    RegionData::open(db, &region(), Arc::default())
+}
+
+/// The number of events in each page of the keys with these numbers. A page looks at up to 32,768 events of the region.
+fn page_sizes(data: &RegionData, numbers: std::ops::Range<u32>, after: i64) -> Vec<usize> {
+    let range = KeyRange { start: numbered_key(numbers.start), end: numbered_key(numbers.end) };
+    let snapshot = data.snapshot().expect("readable");
+    let (mut sizes, mut next, mut ahead) = (Vec::new(), Some((after, u32::MAX)), ChangeReadAhead::default());
+    while let Some(cursor) = next {
+        let page = snapshot.past_events(&range, cursor, i64::MAX, false, &mut ahead).expect("readable");
+        let EventPage::Events { events, next: end } = page else { panic!("nothing is compacted") };
+        sizes.push(events.len());
+        next = end;
     }
+    sizes
+}
+
+#[test]
+fn history_comes_from_the_source_with_fewer_rows() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let data = on_disk(&dir, &[creates(2, 1..40_000), creates(3, 100_000..240_000), creates(4, 0..1)]);
+    assert_eq!(page_sizes(&data, 0..600, 2), [1], "a quiet range does not read the events of other keys");
+    assert_eq!(page_sizes(&data, 239_000..240_000, 1), [1_000], "nor does a busy one");
+    assert_eq!(page_sizes(&data, 0..40_000, 2), [0, 0, 0, 1], "a large range reads some, but not all five pages");
+    assert_eq!(page_sizes(&data, 0..240_000, 3), [1]);
+    let range = KeyRange { start: numbered_key(239_000), end: numbered_key(240_000) };
+    assert!(past(&data, &range, 1).iter().map(|event| event.sub).eq(139_000..140_000));
+}
+
+#[test]
+fn old_versions_of_a_key_are_skipped() {
+    let update = |revision: i64, supersedes| {
+        let change = pb::Change {
+            key: numbered_key(0),
+            create_revision: 2,
+            version: supersedes,
+            supersedes,
+            ..Default::default()
+        };
+        TxnEffect { revision, changes: vec![change], subs: Vec::new() }
+    };
+    let mut txns = vec![creates(2, 0..1)];
+    txns.extend((3..=40_000).map(|revision| update(revision, revision - 1)));
+    txns.extend([creates(40_001, 100_000..140_000), update(40_002, 40_000), creates(40_003, 1..2)]);
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let data = on_disk(&dir, &txns);
+    assert_eq!(page_sizes(&data, 0..2, 40_000), [2], "the next key is not skipped");
+    assert_eq!(page_sizes(&data, 0..1, 39_000), [1_001]);
 }
 
 /// The frontier up to which pages are read goes back if a region takes a lock and has heard of fewer revisions than it has applied.
