@@ -35,7 +35,7 @@ use braid_host::Host;
 use braid_placement_client::RevisionClient;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Follow as FollowOrder, Left, Refusal, WatchFeed, WatchOrder, watch_order};
+use braid_proto::pb::{Follow as FollowOrder, Left, Refusal, WatchFeed, WatchOrder, refusal, watch_order};
 use braid_store_core::pipeline::{busy, not_found};
 use futures::stream::{self, BoxStream};
 use parking_lot::Mutex;
@@ -351,9 +351,38 @@ fn may_subscribe(region: &RegionPeer, asked: RequestScope<'_>) -> Result<Term, R
     if region.context().has_lost_writes.load(Ordering::Acquire) {
         return Err(busy("the store has lost writes, and watches from before that have not been ended yet"));
     }
-    let term = region.serving_term(asked)?;
-    if !region.handle().has_quorum(term) {
+    let handle = region.handle();
+    let term = region.serving_term(asked).map_err(|rejected| match rejected.reason {
+        // A new leader serves only after it has applied its log, which can take long. The proxy must not conclude that there is none.
+        Some(refusal::Reason::NotLeader(_)) if handle.is_leader(handle.term()) => {
+            busy("the region's new leader is applying its log")
+        }
+        _ => rejected,
+    })?;
+    if !handle.has_quorum(term) {
         return Err(busy("the region's leader has not heard from a quorum recently"));
     }
     Ok(term)
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_host::RegionMachine;
+
+    use super::*;
+    use crate::tests::{TestStore, until};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn elected_leader_that_does_not_serve_yet_is_busy() {
+        let store = TestStore::open(1);
+        let region = store.regions.get(RegionId(1)).expect("just created");
+        until("it leads", async || region.leads()).await;
+        // Raft still leads, but the pipeline does not, as before the first entry of a term is applied.
+        region.on_follower(region.handle().term(), None);
+        let asked = RequestScope { epoch: region.handle().region().region_epoch(), keys: &[] };
+        let refusal = may_subscribe(&region, asked).expect_err("it does not serve");
+        assert!(matches!(refusal.reason, Some(refusal::Reason::Busy(_))), "{refusal:?}");
+        drop(region);
+        store.close().await;
+    }
 }
