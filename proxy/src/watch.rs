@@ -65,9 +65,14 @@ pub trait EventSource: Send + Sync + 'static {
     /// The receiver of `id` has room again.
     fn resume(&self, id: SubscriptionId);
 
-    /// The revision up to which the receiver has accepted everything; nothing at or below it will follow. `None` if there is no such
-    /// subscription.
-    fn frontier(&self, id: SubscriptionId) -> Option<i64>;
+    /// For each of `ids`, the revision up to which its receiver has accepted everything; nothing at or below it will follow. `None` if
+    /// there is no such subscription.
+    fn frontiers(&self, ids: &[SubscriptionId]) -> Vec<Option<i64>>;
+
+    /// Some of `ids`. When these have reached a revision, the others most likely have too.
+    fn representatives(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
+        ids.to_vec()
+    }
 
     /// Completes when the frontier of `id` has reached `revision`, which the sequencer has assigned, or when the subscription no longer
     /// exists. Waits as long as necessary.

@@ -144,8 +144,8 @@ mod tests {
             self.calls.lock().push("resume");
         }
 
-        fn frontier(&self, _: SubscriptionId) -> Option<i64> {
-            None
+        fn frontiers(&self, ids: &[SubscriptionId]) -> Vec<Option<i64>> {
+            vec![None; ids.len()]
         }
 
         fn wait_for(&self, _: SubscriptionId, _: i64) -> BoxFuture<'static, ()> {

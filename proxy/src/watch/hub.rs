@@ -521,8 +521,13 @@ impl EventSource for WatchHub {
         _ = self.jobs.send(PlacerJob::Resume(id));
     }
 
-    fn frontier(&self, id: SubscriptionId) -> Option<i64> {
-        self.state.lock().merge.frontier(id)
+    fn frontiers(&self, ids: &[SubscriptionId]) -> Vec<Option<i64>> {
+        let mut state = self.state.lock();
+        ids.iter().map(|id| state.merge.frontier(*id)).collect()
+    }
+
+    fn representatives(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
+        self.state.lock().merge.representatives(ids)
     }
 
     fn wait_for(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! 1. Subscriptions to the same range share a group, if it has not delivered anything that a new one still needs. Otherwise the new one
-//!    gets a private group, which starts at its own position and is merged when it has caught up with the shared one.
+//!    catches up in a private group, with others that start nearby (`private_groups`), and then moves to the shared one.
 //! 2. A group tiles its range with pieces, one for each region. If following a piece ends because of a refusal, a split or a broken
 //!    connection, it keeps its frontier, is placed again, and continues from there.
 //! 3. Events (`store_news`) wait in the group until the lowest frontier of all pieces has reached them. Then all events of a revision are
@@ -32,6 +32,8 @@ mod late_events;
 mod leaderless;
 mod paced_delivery;
 mod pending_events;
+mod private_groups;
+mod progress;
 mod range_pieces;
 mod store_news;
 pub mod store_stream;
@@ -184,6 +186,7 @@ pub struct EventMerger {
     groups: FxHashMap<u64, WatcherGroup>,
     /// The groups that new subscriptions join, by range and by whether they want previous values.
     shared: HashMap<(KeyRange, bool), u64>,
+    joinable: private_groups::JoinableGroups,
     homes: FxHashMap<SubscriptionId, SubscriptionLocation>,
     /// Pieces by their current ids: the group and the first key.
     pieces: FxHashMap<u64, (u64, Bytes)>,
@@ -193,6 +196,7 @@ pub struct EventMerger {
     /// Groups that divide the memory for history among them. Those that have caught up stay until the next check.
     catching_up: FxHashSet<u64>,
     lags: lagging_regions::LaggingRegions,
+    leader_searches: leaderless::LeaderSearches,
     /// Groups that are delivering delayed events gradually.
     handovers: FxHashSet<u64>,
     deferred_nudges: deferred_nudges::DeferredNudges,
@@ -225,12 +229,14 @@ impl EventMerger {
             limits,
             groups: FxHashMap::default(),
             shared: HashMap::new(),
+            joinable: private_groups::JoinableGroups::default(),
             homes: FxHashMap::default(),
             pieces: FxHashMap::default(),
             streams: FxHashMap::default(),
             unresponsive: FxHashSet::default(),
             catching_up: FxHashSet::default(),
             lags: lagging_regions::LaggingRegions::default(),
+            leader_searches: leaderless::LeaderSearches::default(),
             handovers: FxHashSet::default(),
             deferred_nudges: deferred_nudges::DeferredNudges::new(),
             now: Duration::ZERO,
@@ -455,7 +461,9 @@ impl EventMerger {
     /// No place was found for a piece.
     pub fn not_placed(&mut self, piece: u64) {
         let Some((name, index)) = self.find(piece) else { return };
-        if self.groups[&name].tiling.pieces()[index].place == PieceLocation::Nowhere {
+        let piece = &self.groups[&name].tiling.pieces()[index];
+        if piece.place == PieceLocation::Nowhere {
+            self.leader_searches.on_no_route(piece.silence.region);
             self.place_again(name, index, RelocateReason::None);
         }
     }
@@ -480,7 +488,7 @@ impl EventMerger {
         let name = match self.shared(&key) {
             Some((name, frontier, reached)) if frontier < member.next && member.counted_on <= reached => name,
             None if member.next + self.limits.recent > newest => self.create_group(key, member.next - 1, None),
-            _ => self.create_group(key, member.next - 1, Some(newest)),
+            _ => self.find_or_create_private(key, &member, newest),
         };
         if member.next <= newest {
             self.catching_up.insert(name);
@@ -535,7 +543,9 @@ impl EventMerger {
                 self.effects.push(MergerEffect::Unfollow { store, id: piece.id });
             }
         }
-        if !group.private {
+        if group.private {
+            self.joinable.remove(&(group.range, group.prev_kv), name);
+        } else {
             self.shared.remove(&(group.range, group.prev_kv));
         }
     }
@@ -673,7 +683,8 @@ impl EventMerger {
     fn move_over(&mut self, name: u64) {
         let Some(newest) = self.newest_shared(name) else { return };
         let Some(group) = self.groups.get_mut(&name) else { return };
-        if group.frontier < newest || group.members.iter().any(|member| member.behind) {
+        // From the end, because the first members are resumed first.
+        if group.frontier < newest || group.members.iter().rev().any(|member| member.behind) {
             return;
         }
         let (key, delivered) = ((group.range.clone(), group.prev_kv), group.frontier);
@@ -682,6 +693,7 @@ impl EventMerger {
             Some(_) => return,
             None => {
                 self.groups.entry(name).and_modify(|group| group.private = false);
+                self.joinable.remove(&key, name);
                 self.shared.insert(key, name);
                 return;
             }

@@ -6,6 +6,7 @@
 use std::hash::{Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
+use std::vec;
 
 use braid_placement_client::RevisionClient;
 use braid_proto::id::ClusterId;
@@ -36,6 +37,9 @@ pub struct WatchShards {
 
 /// The positions of subscriptions' hubs. No hub is called while this is locked.
 type ShardIndex = Arc<Mutex<FxHashMap<SubscriptionId, usize>>>;
+
+/// A question to a hub about several of its subscriptions.
+type HubQuery<T> = fn(&WatchHub, &[SubscriptionId]) -> Vec<T>;
 
 impl WatchShards {
     /// Starts `count` hubs, at least one, which divide the proxy's memory limits; each has enough for one full group.
@@ -71,6 +75,28 @@ impl WatchShards {
         self.position_of(id).map(|position| &self.hubs[position])
     }
 
+    /// Asks each hub that has any of `ids` about its own, once. Returns the position of each id's hub, and the answers of all hubs.
+    fn ask_hubs<T>(&self, ids: &[SubscriptionId], ask: HubQuery<T>) -> (Vec<Option<usize>>, Vec<vec::IntoIter<T>>) {
+        let positions: Vec<Option<usize>> = ids.iter().map(|id| self.position_of(*id)).collect();
+        let mut divided: Vec<Vec<SubscriptionId>> = vec![Vec::new(); self.hubs.len()];
+        for (id, position) in ids.iter().zip(&positions) {
+            if let Some(position) = position {
+                divided[*position].push(*id);
+            }
+        }
+        let answers =
+            self.hubs.iter().zip(divided).map(|(hub, ids)| if ids.is_empty() { Vec::new() } else { ask(hub, &ids) });
+        (positions, answers.map(Vec::into_iter).collect())
+    }
+
+    /// Those of `ids` that their hubs choose.
+    fn select(&self, ids: &[SubscriptionId], choose: HubQuery<SubscriptionId>) -> Vec<SubscriptionId> {
+        if let [only] = &self.hubs[..] {
+            return choose(only, ids);
+        }
+        self.ask_hubs(ids, choose).1.into_iter().flatten().collect()
+    }
+
     fn position_of(&self, id: SubscriptionId) -> Option<usize> {
         if self.hubs.len() == 1 { Some(0) } else { self.homes_of(id).lock().get(&id).copied() }
     }
@@ -104,8 +130,16 @@ impl EventSource for WatchShards {
         }
     }
 
-    fn frontier(&self, id: SubscriptionId) -> Option<i64> {
-        self.hub_of(id)?.frontier(id)
+    fn frontiers(&self, ids: &[SubscriptionId]) -> Vec<Option<i64>> {
+        if let [only] = &self.hubs[..] {
+            return only.frontiers(ids);
+        }
+        let (positions, mut answers) = self.ask_hubs(ids, WatchHub::frontiers);
+        positions.into_iter().map(|position| answers[position?].next().flatten()).collect()
+    }
+
+    fn representatives(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
+        self.select(ids, WatchHub::representatives)
     }
 
     fn wait_for(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
@@ -116,14 +150,7 @@ impl EventSource for WatchShards {
     }
 
     fn leaderless(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
-        let mut divided: Vec<Vec<SubscriptionId>> = vec![Vec::new(); self.hubs.len()];
-        for id in ids {
-            if let Some(position) = self.position_of(*id) {
-                divided[position].push(*id);
-            }
-        }
-        let concerned = self.hubs.iter().zip(divided).filter(|(_, ids)| !ids.is_empty());
-        concerned.flat_map(|(hub, ids)| hub.leaderless(&ids)).collect()
+        self.select(ids, WatchHub::leaderless)
     }
 
     fn held_back(&self) -> Option<WatchDelay> {

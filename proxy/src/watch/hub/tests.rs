@@ -259,7 +259,7 @@ impl Cluster {
     async fn wait_for(&self, id: u64) {
         let newest = self.truth.lock().newest;
         let reached = timeout(WAIT_TIMEOUT, self.shards.wait_for(SubscriptionId(id), newest)).await;
-        assert!(reached.is_ok(), "at {:?} of {newest}", self.shards.frontier(SubscriptionId(id)));
+        assert!(reached.is_ok(), "at {:?} of {newest}", self.shards.frontiers(&[SubscriptionId(id)]));
     }
 
     fn expected(&self, from: i64) -> Vec<(i64, String)> {
@@ -365,7 +365,7 @@ async fn a_watch_from_the_past_and_one_that_was_full_hear_the_same_as_others() {
     for id in 1..=3 {
         cluster.shards.unsubscribe(SubscriptionId(id));
     }
-    assert_eq!(cluster.shards.frontier(SubscriptionId(1)), None);
+    assert_eq!(cluster.shards.frontiers(&[SubscriptionId(1)]), [None]);
     cluster.put("b");
     assert_eq!(hub.state.lock().merge.counts().groups, 0);
     cluster.stop();
@@ -382,11 +382,14 @@ async fn watches_of_different_ranges_do_not_share_one_lock() {
         cluster.wait_for(id).await;
         assert_eq!(*client.heard.lock(), cluster.expected(1));
     }
+    let all: Vec<_> = (1..=16).map(SubscriptionId).collect();
+    assert_eq!(cluster.shards.frontiers(&all), [Some(2); 16]);
+    assert_eq!(cluster.shards.representatives(&all).len(), 2, "one in each hub");
     let first = cluster.hub_of(1);
     let other = (2..=16).find(|id| !Arc::ptr_eq(&first, &cluster.hub_of(*id))).map(SubscriptionId);
     let other = other.expect("both hubs are used");
     let locked = first.state.lock();
-    assert_eq!(cluster.shards.frontier(other), Some(2));
+    assert_eq!(cluster.shards.frontiers(&[SubscriptionId(99), other]), [None, Some(2)]);
     cluster.shards.unsubscribe(other);
     assert!(cluster.shards.hub_of(other).is_none(), "nothing of it is kept");
     drop(locked);

@@ -3,8 +3,9 @@
 //! A region does so if, at a later check, it has still not reached what was the newest known revision at an earlier one. The cost of a
 //! check depends on the number of pieces that no store is reporting on and of lagging regions, not of those that exist.
 //!
-//! A large delete delays only follows that need its revision. So subscriptions that start later leave a shared group that is delayed.
+//! A large delete delays only follows that need its revision. So subscriptions that start later leave a group that is delayed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use braid_proto::id::RegionId;
@@ -50,15 +51,17 @@ impl EventMerger {
                 note(piece.silence.region, piece.frontier, piece.silence.why);
             }
         }
-        let mut late_groups = Vec::new();
+        let (mut late_groups, mut late_private) = (Vec::new(), BTreeMap::<u64, i64>::new());
         for stream in self.streams.values() {
             stream.lower.iter().for_each(|(region, reached)| note(*region, *reached, WatchDelayReason::Unfinished));
             for (follow, reached) in &stream.late {
+                let Some((name, index)) = self.find(*follow) else { continue };
+                let group = &self.groups[&name];
                 // If one watch is catching up in a region, other watches are not affected.
-                if let Some((name, index)) = self.find(*follow)
-                    && let Some(group) = self.groups.get(&name).filter(|group| !group.private)
-                    && let Some(region) = group.tiling.pieces()[index].place.region()
-                {
+                if group.private {
+                    let lowest = late_private.entry(name).or_insert(*reached);
+                    *lowest = (*reached).min(*lowest);
+                } else if let Some(region) = group.tiling.pieces()[index].place.region() {
                     note(region, *reached, WatchDelayReason::Unfinished);
                     late_groups.push((name, region, *reached));
                 }
@@ -71,6 +74,13 @@ impl EventMerger {
         self.lags.take(behind, heard, self.now);
         for (name, region, reached) in late_groups {
             if self.lags.regions.get(&region).is_some_and(|lag| lag.since < self.now) {
+                self.split_off_later_members(name, reached, heard);
+            }
+        }
+        for (name, reached) in late_private {
+            let Some(group) = self.groups.get_mut(&name) else { continue };
+            // A private group always lags, so it counts as delayed only if it stands still.
+            if group.lagged_at.replace(reached) == Some(reached) && group.members.len() > 1 {
                 self.split_off_later_members(name, reached, heard);
             }
         }

@@ -7,6 +7,7 @@ use braid_world::sabotage;
 use super::range_pieces::PieceLocation;
 use super::watcher_group::{GroupSubscriber, WatcherGroup};
 use super::{EventMerger, MergerEffect, RelocateReason};
+use crate::watch::WatchDelayReason;
 
 impl EventMerger {
     /// A store has started to send events for a follow. It has already sent everything up to `frontier`.
@@ -21,8 +22,9 @@ impl EventMerger {
         group.tiling.change(index, |piece| {
             piece.place = PieceLocation::Joined { store, region, since };
             piece.frontier = piece.frontier.max(frontier);
-            piece.silence.checks = 0;
+            (piece.silence.checks, piece.silence.why) = (0, WatchDelayReason::Sought);
         });
+        self.leader_searches.on_joined(region);
         self.streams.entry(store).or_default().join(region);
         self.note_unresponsive(name);
         let Some(group) = self.groups.get(&name) else { return };
@@ -46,7 +48,9 @@ impl EventMerger {
     /// A store has ended a follow, or has not started it.
     pub fn on_left(&mut self, store: StoreId, id: u64, trouble: RelocateReason) {
         let Some((name, index)) = self.find(id) else { return };
-        if self.groups[&name].tiling.pieces()[index].place.store() == Some(store) {
+        let piece = &self.groups[&name].tiling.pieces()[index];
+        if piece.place.store() == Some(store) {
+            self.leader_searches.on_left(piece.silence.region, &trouble);
             self.place_again(name, index, trouble);
         }
     }

@@ -6,6 +6,8 @@ mod lagging_regions;
 mod late_events;
 mod leaderless;
 mod paced_delivery;
+mod private_groups;
+mod progress;
 mod random;
 
 use std::sync::Arc;

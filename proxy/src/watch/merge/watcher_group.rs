@@ -79,7 +79,7 @@ pub struct WatcherGroup {
     pub range: KeyRange,
     /// Whether events include the previous value.
     pub prev_kv: bool,
-    /// Whether the group is for subscriptions that are catching up, usually one. New subscriptions join only shared groups.
+    /// Whether the group is for subscriptions that are catching up. Subscriptions that want only new events join shared groups.
     pub private: bool,
     /// If there is no shared group to join, a private one becomes shared when it has reached this revision.
     pub target: i64,
@@ -87,6 +87,8 @@ pub struct WatcherGroup {
     pub frontier: i64,
     /// Inclusive. No member needs anything up to here, because it is compacted somewhere.
     pub skipped: i64,
+    /// For a private group: the lowest frontier of its lagging follows, at the last check that found any.
+    pub lagged_at: Option<i64>,
     /// The group's subscribers, sorted by id.
     pub members: Vec<GroupSubscriber>,
     /// Revisions that callers are waiting for.
@@ -121,6 +123,7 @@ impl WatcherGroup {
             target: i64::MAX,
             frontier,
             skipped: 0,
+            lagged_at: None,
             members: Vec::new(),
             waits: BTreeSet::new(),
             paused: false,
@@ -201,7 +204,7 @@ impl WatcherGroup {
         (self.private || self.backlog_overflows(limits)) && self.all_behind()
     }
 
-    fn all_behind(&self) -> bool {
+    pub(super) fn all_behind(&self) -> bool {
         self.members.iter().all(|member| member.behind)
     }
 

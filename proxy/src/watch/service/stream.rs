@@ -42,8 +42,6 @@ const TAKE_RESPONSES: usize = 32;
 const TAKE_BYTES: usize = 64 << 10;
 /// How far the gauge of queued bytes may be off, per stream.
 const GAUGE_SLACK: usize = 64 << 10;
-/// Maximum number of subscriptions per wait.
-const WAITS_AT_ONCE: usize = 256;
 
 /// Figures about a service's streams, for `/metrics`. The hub counts their watches.
 #[derive(Clone)]
@@ -441,17 +439,85 @@ fn response_timeout(purpose: WaitPurpose) -> Duration {
     }
 }
 
+/// Waits until `ids` have reached `revision`, and returns those that did in time. Only a few of them get a wait of their own, and then the
+/// ones that still lag, for example behind a lock.
 async fn wait_for(
     source: Arc<dyn EventSource>,
     purpose: WaitPurpose,
     revision: i64,
     ids: Vec<SubscriptionId>,
 ) -> SessionEffectResult {
-    let waits = ids.iter().filter(|id| source.frontier(**id).is_some_and(|frontier| frontier < revision));
-    let waits = futures::stream::iter(waits.map(|id| source.wait_for(*id, revision)).collect::<Vec<_>>());
-    let all = waits.buffer_unordered(WAITS_AT_ONCE).for_each(|()| std::future::ready(()));
-    // Those that are late are removed below.
-    _ = tokio::time::timeout(response_timeout(purpose), all).await;
-    let reached = ids.into_iter().filter(|id| source.frontier(*id).is_some_and(|frontier| frontier >= revision));
-    SessionEffectResult::Reached(purpose, revision, reached.collect())
+    let deadline = Instant::now() + response_timeout(purpose);
+    let is_in_time = wait_for_each(&*source, source.representatives(&ids), revision, deadline).await;
+    let mut frontiers = source.frontiers(&ids);
+    let lagging = ids_with(&ids, &frontiers, |frontier| frontier < revision);
+    if is_in_time && !lagging.is_empty() {
+        wait_for_each(&*source, lagging, revision, deadline).await;
+        frontiers = source.frontiers(&ids);
+    }
+    SessionEffectResult::Reached(purpose, revision, ids_with(&ids, &frontiers, |frontier| frontier >= revision))
+}
+
+/// Returns whether all waits have ended before the deadline.
+async fn wait_for_each(source: &dyn EventSource, ids: Vec<SubscriptionId>, revision: i64, deadline: Instant) -> bool {
+    // All begin before the first is awaited, so that their stores are asked together.
+    let waits: Vec<_> = ids.into_iter().map(|id| source.wait_for(id, revision)).collect();
+    let all = async move {
+        for wait in waits {
+            wait.await;
+        }
+    };
+    tokio::time::timeout_at(deadline, all).await.is_ok()
+}
+
+/// Those of `ids` that still exist, and whose frontiers pass `test`.
+fn ids_with(ids: &[SubscriptionId], frontiers: &[Option<i64>], test: impl Fn(i64) -> bool) -> Vec<SubscriptionId> {
+    ids.iter().zip(frontiers).filter(|(_, frontier)| frontier.is_some_and(&test)).map(|(id, _)| *id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::watch::SubscriptionSpec;
+
+    /// A subscription whose frontier does not follow that of its representative.
+    const LOCKED: SubscriptionId = SubscriptionId(7);
+
+    /// The first subscription represents all. A wait ends at once, and is recorded with its revision.
+    #[derive(Default)]
+    struct OneRegion(Mutex<BTreeMap<SubscriptionId, i64>>);
+
+    impl EventSource for OneRegion {
+        fn subscribe(&self, _: SubscriptionId, _: SubscriptionSpec, _: Arc<dyn EventReceiver>) {}
+
+        fn unsubscribe(&self, _: SubscriptionId) {}
+
+        fn resume(&self, _: SubscriptionId) {}
+
+        fn frontiers(&self, ids: &[SubscriptionId]) -> Vec<Option<i64>> {
+            let waits = self.0.lock();
+            let follows = |id: SubscriptionId| if id == LOCKED { id } else { SubscriptionId(0) };
+            ids.iter().map(|id| Some(waits.get(&follows(*id)).copied().unwrap_or(0))).collect()
+        }
+
+        fn representatives(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
+            ids[..1].to_vec()
+        }
+
+        fn wait_for(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
+            self.0.lock().insert(id, revision);
+            std::future::ready(()).boxed()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn report_waits_only_for_representatives_and_for_those_that_still_lag() {
+        let source = Arc::new(OneRegion::default());
+        let ids: Vec<_> = (0..1_000).map(SubscriptionId).collect();
+        let result = wait_for(Arc::clone(&source) as Arc<dyn EventSource>, WaitPurpose::Report, 5, ids.clone()).await;
+        assert!(matches!(result, SessionEffectResult::Reached(_, 5, reached) if reached == ids));
+        assert_eq!(*source.0.lock(), BTreeMap::from([(SubscriptionId(0), 5), (LOCKED, 5)]));
+    }
 }

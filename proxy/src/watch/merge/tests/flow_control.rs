@@ -17,9 +17,12 @@ struct Workload {
     /// The newest revision when the watches start, and at the end.
     revisions: (i64, i64),
     watches: u64,
+    /// How many different ranges they have. Each range covers all keys.
+    ranges: u64,
 }
 
-const USUAL: Workload = Workload { regions: 20, run: 1, value_bytes: 1_500, revisions: (5_000, 5_000), watches: 1 };
+const USUAL: Workload =
+    Workload { regions: 20, run: 1, value_bytes: 1_500, revisions: (5_000, 5_000), watches: 1, ranges: 1 };
 
 struct Store {
     workload: Workload,
@@ -108,15 +111,15 @@ impl Store {
 
 /// Clients read at a third of the rate of writes.
 fn check(workload: Workload) {
-    let Workload { regions, revisions: (newest, last), watches, value_bytes, .. } = workload;
+    let Workload { regions, revisions: (newest, last), watches, ranges, value_bytes, .. } = workload;
     let merge = EventMerger::new(MergerLimits::within(BUDGET));
     let mut store = Store { workload, merge, newest, live: BTreeMap::new(), sent: 0, bytes_max: 0 };
-    let range = KeyRange::user(key(0).as_bytes(), key(regions).as_bytes());
+    let range = |id: u64| KeyRange::user(key(0).as_bytes(), key(regions + id % ranges).as_bytes());
     let clients: Vec<_> = (0..watches).map(|id| (SubscriptionId(id), Client::new(0))).collect();
     for (id, client) in &clients {
         store.merge.subscribe(
             *id,
-            SubscriptionSpec { range: range.clone(), start: 1, prev_kv: false },
+            SubscriptionSpec { range: range(id.0), start: 1, prev_kv: false },
             client.clone(),
             newest,
         );
@@ -134,9 +137,10 @@ fn check(workload: Workload) {
     let expected: Vec<_> =
         (1..=last).map(|revision| format!("{revision} {}", key(store.region_of(revision)))).collect();
     assert!(clients.iter().all(|(_, client)| client.lines() == expected));
-    assert!(store.sent * 10 <= watches * last as u64 * 11, "{} events sent", store.sent);
+    assert!(store.sent * 10 <= ranges * last as u64 * 11, "{} events sent", store.sent);
     assert!(store.bytes_max <= BUDGET / 4, "{} bytes buffered", store.bytes_max);
-    assert_eq!((store.merge.counts().groups, store.live.len() as u64), (1, regions), "all share live follows again");
+    let (groups, follows) = (store.merge.counts().groups as u64, store.live.len() as u64);
+    assert_eq!((groups, follows), (ranges, ranges * regions), "all share live follows again");
 }
 
 #[test]
@@ -158,6 +162,11 @@ fn live_watch_that_falls_behind_fetches_events_once() {
 
 #[test]
 fn slow_watches_divide_the_memory() {
+    check(Workload { watches: 4, ranges: 4, ..USUAL });
+}
+
+#[test]
+fn slow_watches_of_one_range_fetch_history_once() {
     check(Workload { watches: 4, ..USUAL });
 }
 

@@ -152,8 +152,9 @@ impl EventSource for FakeSource {
         self.changed.send_replace(());
     }
 
-    fn frontier(&self, id: SubscriptionId) -> Option<i64> {
-        self.state.lock().frontier(id)
+    fn frontiers(&self, ids: &[SubscriptionId]) -> Vec<Option<i64>> {
+        let state = self.state.lock();
+        ids.iter().map(|id| state.frontier(*id)).collect()
     }
 
     fn wait_for(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
