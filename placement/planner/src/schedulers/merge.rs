@@ -61,14 +61,16 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
             break;
         }
     }
+    let spared = match map.pre_splits().len() {
+        0 => String::new(),
+        unused => format!("; {} until used", counted(unused, "pre-split region stays", "pre-split regions stay")),
+    };
     found.proposal("region", || match any_small {
         true if only_empty => {
-            "empty regions are initial regions or unused pre-splits, have no small neighbour, or have changed recently"
-                .to_owned()
+            format!("empty regions are initial regions, have no small neighbour, or have changed recently{spared}")
         }
         false if only_empty => "no region is empty".to_owned(),
-        true => "small regions are unused pre-splits, have no small neighbour, or their range has changed recently"
-            .to_owned(),
+        true => format!("small regions have no small neighbour, or their range has changed recently{spared}"),
         false => format!("no region is smaller than {} bytes", config.merge_bytes),
     })
 }
