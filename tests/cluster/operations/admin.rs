@@ -9,6 +9,7 @@ mod bundle;
 mod commands;
 mod dry_run;
 mod leaders;
+mod prefixes;
 mod stores;
 
 fn regions(cluster: &TestCluster) -> Vec<Value> {
@@ -63,7 +64,7 @@ fn stores_and_regions_are_listed() {
 
     let table = cluster.admin_output(&["region", "list"]);
     let table = String::from_utf8(table.stdout).unwrap();
-    assert!(table.starts_with("REGION") && table.lines().count() == 5, "{table}");
+    assert!(table.starts_with("REGION") && table.lines().take_while(|line| !line.is_empty()).count() == 5, "{table}");
     assert!(table.contains("\"\\xff\\x00\""), "{table}");
 
     let status = cluster.admin(&["status"]);

@@ -8,6 +8,7 @@ use braid_command::security::SecurityArgs;
 use braid_common::peer_credential;
 use clap::{Args, Subcommand};
 
+pub mod delete;
 pub mod member;
 pub mod quota;
 pub mod recent;
@@ -136,6 +137,8 @@ pub enum AdminCommand {
     Credential,
     /// Counts keys by prefix, largest first, like du; requires only read permission on them
     Usage(usage::UsageArgs),
+    /// Deletes all keys with a prefix in small steps, so that watches keep up; can be repeated; requires only read and write permission on them
+    Delete(delete::DeleteArgs),
     /// The last hour.
     #[command(flatten)]
     Recent(RecentCommand),

@@ -9,7 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use braid_command::client::{AuthDeniedError, CommandClient, EndpointSession, reason};
+use braid_command::client::{AuthDeniedError, ClientUser, CommandClient, EndpointSession, reason};
 use braid_proto::error::USER_EMPTY;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::pb::admin_client::AdminClient;
@@ -31,7 +31,7 @@ pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most that servers allow for one call that compares replicas. They end it sooner if it stalls.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Interval of the pings that notice a dead endpoint during a long call.
-pub const KEEPALIVE: Duration = Duration::from_secs(45);
+const KEEPALIVE: Duration = Duration::from_secs(45);
 /// The pauses before an order that came too early is repeated.
 pub const EARLY: Backoff = Backoff::from_millis(50, 1_000);
 
@@ -77,11 +77,7 @@ impl<A> From<Status> for QueryError<A> {
 impl AdminSession {
     /// Dials nothing yet.
     pub fn open(connect_args: &AdminConnectArgs) -> Result<Self> {
-        let client =
-            CommandClient::open(&connect_args.endpoints, &connect_args.security, connect_args.user()?, |endpoint| {
-                let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(connect_args.timeout());
-                endpoint.connect_timeout(CONNECT_TIMEOUT.min(connect_args.timeout()))
-            })?;
+        let client = open_client(connect_args, connect_args.user()?)?;
         Ok(Self {
             connect_args: connect_args.clone(),
             client,
@@ -224,6 +220,14 @@ impl AdminSession {
             _ => self.client.explain(url, status),
         }
     }
+}
+
+/// A client with the time limits of admin commands. Dials nothing yet.
+pub fn open_client(connect_args: &AdminConnectArgs, user: ClientUser) -> Result<CommandClient> {
+    CommandClient::open(&connect_args.endpoints, &connect_args.security, user, |endpoint| {
+        let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(connect_args.timeout());
+        endpoint.connect_timeout(CONNECT_TIMEOUT.min(connect_args.timeout()))
+    })
 }
 
 /// Sends a query. `Gate::Since0_7`: a leader that states no release may be too old for this command.

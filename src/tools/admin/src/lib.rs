@@ -23,6 +23,7 @@ mod bundle;
 mod cluster;
 mod connection;
 mod credential;
+mod delete;
 mod dry_run;
 mod follow;
 mod member;
@@ -84,6 +85,7 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Recover(args) => recover::run(connection, output, args).await,
         AdminCommand::Recent(command) => recent::run(connection, output, command).await,
         AdminCommand::Usage(flags) => output::print(output, &usage::run(&args.way, &flags).await?),
+        AdminCommand::Delete(flags) => delete::run(&args.way, output, &flags).await,
         AdminCommand::Credential => output::print(output, &credential::run(connection).await?),
         AdminCommand::Why => output::print(output, &cluster::why::run(connection).await?),
         AdminCommand::Status => output::print(output, &cluster::status::run(connection).await?),

@@ -11,7 +11,7 @@ use super::dry_run;
 use super::output::print;
 use super::store;
 use crate::args::ConfirmArgs;
-use crate::args::region::{RegionCommand, RegionListArgs, RegionListFlags};
+use crate::args::region::RegionCommand;
 use crate::args::store::StoreSelector;
 use crate::args::types::{IdArg, OutputFormat};
 
@@ -21,14 +21,18 @@ mod plan;
 mod scatter;
 mod show;
 mod split;
+mod totals;
 mod transfer_leader;
 pub mod view;
 
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: RegionCommand) -> Result<()> {
     match command {
         RegionCommand::List(flags) => {
-            let args = resolve_list_flags(connection, flags).await?;
-            print(output, &list::run(connection, args).await?)
+            let store_id = match &flags.store {
+                Some(which) => store_id(connection, which).await?,
+                None => 0,
+            };
+            print(output, &list::run(connection, &flags, store_id).await?)
         }
         RegionCommand::Show { id } => print(output, &show::by_id(connection, id.0).await?),
         RegionCommand::AtKey { key } => print(output, &show::at_key(connection, &key).await?),
@@ -76,16 +80,6 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: R
 
 async fn store_id(connection: &mut AdminSession, which: &StoreSelector) -> Result<u64> {
     Ok(store::list::run(connection).await?.resolve(which)?.id)
-}
-
-/// Replaces the store's name in `flags` by its id.
-async fn resolve_list_flags(connection: &mut AdminSession, flags: RegionListFlags) -> Result<RegionListArgs> {
-    let RegionListFlags { start, end, store, sort, limit } = flags;
-    let store = match store {
-        Some(which) => Some(IdArg(store_id(connection, &which).await?)),
-        None => None,
-    };
-    Ok(RegionListArgs { start, end, store, sort, limit })
 }
 
 /// Has the administrator accept the risks of `plan`.

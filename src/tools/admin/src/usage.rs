@@ -24,7 +24,7 @@ use tonic::Status;
 
 use crate::args::AdminConnectArgs;
 use crate::args::usage::UsageArgs;
-use crate::connection::{CONNECT_TIMEOUT, KEEPALIVE};
+use crate::connection::open_client;
 use crate::output::CommandOutput;
 use crate::table::{TextTable, size};
 
@@ -76,16 +76,7 @@ pub async fn run(connect_args: &AdminConnectArgs, args: &UsageArgs) -> Result<Us
         (false, true) => "read permission on all keys, or on a PREFIX that you specify".to_owned(),
         (false, false) => format!("read permission on the prefix {}", escape(&prefix)),
     };
-    let client = CommandClient::open(
-        &connect_args.endpoints,
-        &connect_args.security,
-        ClientUser { rights, ..connect_args.user()? },
-        |endpoint| {
-            let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(connect_args.timeout());
-            endpoint.connect_timeout(CONNECT_TIMEOUT.min(connect_args.timeout()))
-        },
-    )?
-    .checking_versions();
+    let client = open_client(connect_args, ClientUser { rights, ..connect_args.user()? })?.checking_versions();
     let mut tally = UsageCounter { prefix, depth: args.depth, ..UsageCounter::default() };
     match args.bytes {
         true => measure(&mut tally, &client, connect_args).await?,

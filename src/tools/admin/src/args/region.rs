@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use braid_command::key_text::PrefixArg;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 use super::store::StoreSelector;
@@ -11,7 +12,7 @@ use crate::args::types::{IdArg, KeyArg};
 /// `braid admin region`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum RegionCommand {
-    /// Lists the regions, in key order or by size or load
+    /// Lists the regions, in key order or by size or load, with totals for each store
     List(RegionListFlags),
     /// Shows a region's key range, peers, load and running operator
     Show {
@@ -90,9 +91,12 @@ pub enum RegionCommand {
     Scatter(ScatterArgs),
 }
 
-/// `braid admin region list`, as given.
+/// `braid admin region list`.
 #[derive(Args, Clone, Debug)]
 pub struct RegionListFlags {
+    /// Only regions that can hold keys with this prefix; \xNN for non-printable bytes
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["start", "end"])]
+    pub prefix: Option<PrefixArg>,
     /// Only regions with keys at or after this one
     #[arg(long, value_name = "KEY")]
     pub start: Option<KeyArg>,
@@ -107,21 +111,6 @@ pub struct RegionListFlags {
     pub sort: Option<RegionSortArg>,
     /// Maximum number of regions to list
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    pub limit: Option<u32>,
-}
-
-/// `braid admin region list`, once the store's id is known.
-#[derive(Clone, Debug, Default)]
-pub struct RegionListArgs {
-    /// Only regions with keys at or after this one.
-    pub start: Option<KeyArg>,
-    /// Only regions with keys before this one.
-    pub end: Option<KeyArg>,
-    /// Only regions with a replica on this store.
-    pub store: Option<IdArg<'s'>>,
-    /// The order, if not by key.
-    pub sort: Option<RegionSortArg>,
-    /// Most regions to list.
     pub limit: Option<u32>,
 }
 

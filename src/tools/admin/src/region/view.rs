@@ -1,5 +1,7 @@
 //! A region as shown in the output of admin commands.
 
+use std::collections::BTreeMap;
+
 use braid_proto::admin::COUNTED_BYTES_MAX;
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::{TAG_LEASE, TAG_USER};
@@ -49,6 +51,9 @@ pub struct RegionStateView {
 struct PeerView {
     id: u64,
     store: u64,
+    /// Shown instead of the store's id. In JSON, the names are in the list of stores.
+    #[serde(skip)]
+    store_name: Option<String>,
     learner: bool,
     /// Whether it has been silent for some seconds.
     down: bool,
@@ -99,6 +104,7 @@ impl From<&Region> for RegionShape {
                 .map(|peer| PeerView {
                     id: peer.id,
                     store: peer.store_id,
+                    store_name: None,
                     learner: peer.learner,
                     down: false,
                     catching_up: false,
@@ -182,6 +188,14 @@ impl RegionStateView {
         ])
     }
 
+    /// Shows the stores that are in `names` by name.
+    pub fn with_store_names(mut self, names: &BTreeMap<u64, &str>) -> Self {
+        for peer in &mut self.shape.peers {
+            peer.store_name = names.get(&peer.store).map(|name| (*name).to_owned());
+        }
+        self
+    }
+
     pub fn row(&self, table: &mut TextTable) {
         let mut cells = self.shape.cells();
         cells.extend([
@@ -253,7 +267,10 @@ impl RegionStateView {
 
     fn leader(&self) -> String {
         match self.leader_store {
-            Some(store) => StoreId(store).to_string(),
+            Some(store) => {
+                let peer = self.shape.peers.iter().find(|peer| peer.store == store);
+                peer.map_or_else(|| StoreId(store).to_string(), PeerView::store_title)
+            }
             None if self.has_quorum => "none".to_owned(),
             None => "no quorum".to_owned(),
         }
@@ -270,7 +287,11 @@ impl PeerView {
         let learner = if self.learner { ",learner" } else { "" };
         let down = if self.down { ",down" } else { "" };
         let behind = if self.catching_up { ",catching-up" } else { "" };
-        format!("{}{learner}{down}{behind}", StoreId(self.store))
+        format!("{}{learner}{down}{behind}", self.store_title())
+    }
+
+    fn store_title(&self) -> String {
+        self.store_name.clone().unwrap_or_else(|| StoreId(self.store).to_string())
     }
 }
 
