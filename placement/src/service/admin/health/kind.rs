@@ -117,8 +117,8 @@ kinds! {
     /// Only some stores have a [location label](../operations/stores.md#labels), so the others may get no data: label them. A notice while
     /// labels are being set.
     LabelMissing = "label_missing",
-    /// Watches on that server are stalled. Restart the region leader's store, or transfer leadership. Only a warning if the region is
-    /// applying a large delete: wait while its remaining keys decrease.
+    /// Watches on that server are stalled. Restart the region leader's store, or transfer leadership. Only a warning while the watches wait
+    /// for a large delete or its events: they continue by themselves.
     WatchesDelayed = "watches_delayed",
     /// Notice: regions are applying a [large delete](../decisions/0004-two-phase-commit.md#large-deletes) or lease revocation. Shows its
     /// revision and remaining keys, as does `braid admin region show`.
