@@ -165,6 +165,12 @@ kinds! {
     /// Notice: stores have [dropped held history](../operations/backup.md#held-history), so that destination's next backup is full. It
     /// names the blocked prefix, if a quota was the cause.
     HoldEnded = "hold_ended",
+    /// Notice: names the oldest [history cursor](../operations/compaction.md#history-cursors), whose revision automatic compaction does not
+    /// pass. Or the cursors cannot be read, so automatic compaction waits.
+    HistoryCursor = "history_cursor",
+    /// Notice: a [history cursor](../operations/compaction.md#history-cursors) holds nothing, because its value is no revision, or is
+    /// compacted already. Fix or restart the client that writes it.
+    HistoryCursorIgnored = "history_cursor_ignored",
     /// [`braid backup`](../operations/backup.md#create-backups) is failing or stopped: see its log. A first backup may still be running.
     /// Lasts until a backup succeeds, or `braid backup forget`.
     BackupLate = "backup_late",
