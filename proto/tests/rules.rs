@@ -7,6 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+#[path = "rules/errors.rs"]
+mod errors;
+
 /// The page's path from the root of the repository.
 const PAGE: &str = "docs/protocol.md";
 /// The names and help texts of all metrics.
@@ -31,8 +34,13 @@ fn sources() -> BTreeMap<PathBuf, String> {
 
 /// The program's code, without tests and comments. String literals that continue on the next line are joined.
 fn product() -> String {
+    product_in(|_| true)
+}
+
+/// The part of [`product`] from the files whose paths `is_wanted` accepts.
+fn product_in(is_wanted: impl Fn(&Path) -> bool) -> String {
     let mut code = String::new();
-    for (path, text) in texts(root(), &[".rs"]) {
+    for (path, text) in texts(root(), &[".rs"]).into_iter().filter(|(path, _)| is_wanted(path)) {
         if path.iter().any(|part| part == "loadtest" || part == "tests" || part == "tests.rs") {
             continue;
         }
@@ -195,18 +203,6 @@ fn the_manual_lists_the_files_of_the_program_and_no_others() {
         let is_file =
             constant.rsplit('_').next() == Some("FILE") && !matches!(constant, "TEMPORARY_FILE" | "CONFIG_FILE");
         assert!(!is_file || names.contains(name), "docs/operations/files.md lacks {name}");
-    }
-}
-
-#[test]
-fn the_program_has_the_error_messages_that_the_manual_explains() {
-    let code = product();
-    for name in ["backup", "messages", "migration", "recover", "security"] {
-        let page = manual(name);
-        // Three dots stand for a name or a number.
-        for part in listed(&page, "Message").into_iter().flat_map(|message| message.split("...")) {
-            assert!(code.contains(part.trim()), "docs/operations/{name}.md explains {part:?}, which no code says");
-        }
     }
 }
 
