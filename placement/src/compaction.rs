@@ -9,6 +9,8 @@
 //!
 //! A compaction is complete once it is committed: reads below the boundary are rejected, whatever is still on disk. Stores discard history
 //! in their own time. Clients that want to wait for that (`physical`) do so here.
+//!
+//! Automatic compaction takes its revision from `auto`, and lowers it to the oldest of the history `cursors`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +32,8 @@ use crate::state::PlacementApplyResult;
 use crate::state_machine::ProposeError;
 
 mod auto;
+pub mod cursor_scan;
+pub mod cursors;
 pub use auto::AutoCompaction;
 use auto::AutoCompactor;
 
@@ -153,6 +157,8 @@ pub async fn run_auto_compaction(context: &PlacementContext, mode: AutoCompactio
     let monitor = TaskMonitor::new("compact the history automatically");
     let mut ticks = tokio::time::interval(tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The revision of a compaction that cursors have held back.
+    let mut held_back: Option<i64> = None;
     loop {
         ticks.tick().await;
         let sequencer = context.sequencer.status();
@@ -167,15 +173,33 @@ pub async fn run_auto_compaction(context: &PlacementContext, mode: AutoCompactio
             monitor.clear();
             continue;
         };
-        let Some(boundary) = boundary else { continue };
+        // The compactor repeats a compaction at its next sample, which is too late for a store that is filling up.
+        let urgent = held_back.take_if(|_| cursor_scan::short_store(&context.leader_cache(term)).is_some());
+        let Some(boundary) = boundary.or(urgent) else { continue };
         if must_wait(context, term) {
             monitor.clear();
             continue;
         }
-        match compact(context, term, Revision(boundary)).await {
+        let allowed = cursor_scan::allowed_boundary(context, term, boundary).await;
+        held_back = (allowed != Ok(boundary)).then_some(boundary);
+        let allowed = match allowed {
+            Ok(allowed) => allowed,
+            Err(why) => {
+                monitor.fail(&format_args!("the history cursors cannot be read: {why}"));
+                continue;
+            }
+        };
+        // Reading the cursors takes time, in which the cluster may have been closed.
+        if allowed == 0 || must_wait(context, term) {
+            monitor.clear();
+            continue;
+        }
+        match compact(context, term, Revision(allowed)).await {
             // A client or the previous leader may have compacted at the same revision. That counts as done.
             Ok(_) | Err(CompactionFailure::Judged { error: error::COMPACTED, .. }) => {
-                compactor.compacted(boundary, begin.elapsed());
+                if allowed == boundary {
+                    compactor.compacted(boundary, begin.elapsed());
+                }
                 monitor.clear();
             }
             Err(failed) => _ = monitor.fail(&format_args!("{failed:?}")),

@@ -15,7 +15,8 @@ use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    AllocateIds, ClusterEvent, HoldPeers, MemberResponse, PlacementHeader, Region, StateSummary, Store,
+    AllocateIds, ClusterEvent, HoldPeers, MemberResponse, PlacementHeader, Region, Room, StateSummary, Store,
+    StoreStats, StoresSize,
 };
 use braid_world::{crashes, world};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -25,6 +26,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::auth_versions::{AuthFollowers, AuthNotifiers};
 use crate::bootstrap::BootstrapPlan;
+use crate::compaction::cursor_scan::CursorReport;
 use crate::dispatch::{DispatchConfig, OperatorDispatcher};
 use crate::event_log::{ClusterEventLog, event};
 use crate::heatmap::HeatmapHistory;
@@ -36,6 +38,7 @@ use crate::membership::member_dir::MemberDir;
 use crate::membership::member_list::{self, MemberConfig};
 use crate::quotas::QuotaTracker;
 use crate::release_reports::{HeartbeatReports, MemberReports};
+use crate::room;
 use crate::state::{PlacementApplyResult, PlacementState, StoreRecord};
 use crate::state_machine::{PlacementReplica, PlacementRole, ProposeError, REGION};
 use crate::store_admin::StoreOrders;
@@ -71,6 +74,10 @@ pub struct LeaderCache {
     pub history_floor: i64,
     /// The same for each store.
     pub store_floors: BTreeMap<StoreId, i64>,
+    /// The history cursors, for `health`. `None`: no prefix is set, or they have not been read yet.
+    pub cursors: Option<CursorReport>,
+    /// [`Self::room`] at the last run of the schedulers, as proxies get it.
+    pub data_size: StoresSize,
     /// The load of the regions over time.
     pub heat: HeatmapHistory,
     /// How much of each quota is used.
@@ -99,6 +106,8 @@ impl LeaderCache {
             drop_below: 0,
             history_floor: 0,
             store_floors: BTreeMap::new(),
+            cursors: None,
+            data_size: StoresSize::default(),
             heat: HeatmapHistory::default(),
             quotas: QuotaTracker::new(now),
             is_used: false,
@@ -134,6 +143,22 @@ impl LeaderCache {
 
     pub fn map(&self) -> &RegionMap {
         self.dispatch.planner().map()
+    }
+
+    /// Whether a store has less than its reserve available. Holds on history then give way.
+    pub fn is_short_of_space(&self, id: StoreId) -> bool {
+        let reserve = self.dispatch.settings().config.space_reserve;
+        let is_short = |stats: StoreStats| (stats.available_bytes as f64) < stats.capacity_bytes as f64 * reserve;
+        self.liveness.stats(id).is_some_and(is_short)
+    }
+
+    /// How much more data the cluster can take.
+    pub fn room(&self) -> Room {
+        let (config, now_ms) = (self.dispatch.planner().config(), self.dispatch.now_ms());
+        match self.dispatch.ready() {
+            Ok(()) => room::of(self.map(), config, |id| self.liveness.stats(id), now_ms),
+            Err(unknown) => Room { unknown, ..Room::default() },
+        }
     }
 }
 

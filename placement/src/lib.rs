@@ -11,6 +11,7 @@
 //!  store_overview   what heartbeats need to know about all stores
 //!  readiness        whether a server has its data
 //!  quotas           which prefixes are blocked
+//!  room             how much more data fits
 //!                                                      compaction       the boundary below which history may be discarded
 //!                                                      event_recorder   records events in the `event_log`, and copies it to all members
 //!                                                      replica_check    compares replicas in the background
@@ -58,6 +59,7 @@ mod quotas;
 mod readiness;
 mod release_reports;
 mod replica_check;
+mod room;
 pub mod sequencer;
 mod service;
 pub mod state;

@@ -624,6 +624,7 @@ async fn lead(context: &PlacementContext, term: Term) {
         maintain_event_log(context, term),
         init_cluster::run(context, term),
         dispatch::run::run(context, term),
+        compaction::cursor_scan::keep_reported(context, term),
         membership::leave::run(context, term),
         membership::change::end_surges(context, term),
         membership::growth::run(context, term),

@@ -128,6 +128,7 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
         given_up: context.given_up_addresses(),
         leader_member,
         stores: context.replica.read(|state| stores_size(state, &leader_cache, now)),
+        data: Some(leader_cache.data_size),
         has_space_for_all: has_space_for_all(&leader_cache, &full),
         full,
         blocked: leader_cache.quotas.blocked_prefixes(),

@@ -27,6 +27,9 @@ pub const RESTORED_RANGES_MAX: usize = 1_024;
 /// How the admin service spells an eviction of leaders: as this label in `StoreSet` and in the list of stores. An empty value stops it.
 pub const EVICT_LABEL: (&str, &str) = ("evict-leaders", "true");
 
+/// The kinds of health findings whose texts have the keys and values of history cursors.
+pub const CURSOR_FINDINGS: [&str; 2] = ["history_cursor", "history_cursor_ignored"];
+
 /// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
 pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
 

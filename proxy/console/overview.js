@@ -1,6 +1,5 @@
 // Shows whether the cluster is healthy and quick. If not, shows the most important problem and what to do, and what may slow it down.
 
-import { title } from "./actions.js";
 import { paged, period } from "./address.js";
 import { read } from "./api.js";
 import { callCharts } from "./calls.js";
@@ -29,17 +28,14 @@ function forAdministrators() {
 }
 
 /** @param {StoreListResponse} listing @param {StatusResponse} status @param {BalanceResponse} balance */
-function figures({ stores = [] }, status, balance) {
+function figures({ stores = [], room }, status, balance) {
   const there = stores.filter((store) => store.state !== "removed");
   const sum = (of) => there.reduce((all, store) => all + Number(of(store) || 0), 0);
-  // Not a sum: the fullest store refuses puts, however much room others have.
-  const free = (/** @type {StoreState} */ store) => Number(store.stats?.available_bytes || 0);
-  const [fullest] = there.filter((store) => store.state === "up").sort((a, b) => free(a) - free(b));
   return facts([
     ["stores up", `${there.filter((store) => store.state === "up").length} of ${there.length}`],
     ["operations per second", count(sum((store) => store.ops_per_second))],
     ["data, all replicas", size(sum((store) => store.stats?.used_bytes))],
-    fullest ? [`least free, on ${title(fullest)}`, size(free(fullest))] : ["least free", "–"],
+    ["room for new data", room && !room.unknown ? size(room.available_bytes) : "–"],
     ["revision", count(status.revision)],
     ["running operators", count(balance.operators)],
   ]);

@@ -6,7 +6,7 @@ import { gaps, storeLink } from "./insight.js";
 import { query, values } from "./live.js";
 import { bar, el, searchForm, section, table } from "./page.js";
 import { labelsOf, leadersOf, showStore, stateOf } from "./store.js";
-import { byName, count, duration, percent, size, visible } from "./text.js";
+import { ago, byName, count, duration, percent, size, visible } from "./text.js";
 
 /** @typedef {StoreState & {figures?: StoreFigures}} Row */
 
@@ -25,7 +25,7 @@ const FIGURES = [
 export function show() {
   const { id, sort, search = "" } = address().query;
   if (id) return showStore(id);
-  const [{ stores = [], tolerance, gathering }, vitals] = values(query("StoreList"), query("Vitals"));
+  const [{ stores = [], tolerance, gathering, room }, vitals] = values(query("StoreList"), query("Vitals"));
   const figures = new Map(vitals.stores?.map((one) => [one.store_id, one.figures]));
   const order = FIGURES.find(([name]) => name === sort)?.[1] || ((/** @type {Row} */ row) => row.state !== "up" || Boolean(row.drain || row.stats?.full));
   const rows = stores.filter((store) => store.state !== "removed" && matches(store, search))
@@ -34,6 +34,7 @@ export function show() {
   return [
     el("h1", {}, "Stores"),
     tolerance && el("p", {}, visible(`The cluster ${tolerance.summary}.`)),
+    room && el("p", {}, visible(describeRoom(room))),
     gathering && el("p", { class: "sentence" }, visible(`${gathering}.`)),
     searchForm({ name: "search", value: search, hint: "Name, address, label, version or state" }, (text) => changed({ search: text.trim(), page: null })),
     paged(rows, (shown) => table([
@@ -45,6 +46,16 @@ export function show() {
     ], shown, "No store matches.", "cards")),
     gaps(vitals), others(vitals),
   ];
+}
+
+/** @param {Room} room */
+function describeRoom({ unknown, used_bytes, available_bytes, limited_by, growth_bytes_per_hour, full_in_seconds }) {
+  if (unknown) return `The room for new data is unknown, because ${unknown}.`;
+  const [used, available] = [Number(used_bytes || 0), Number(available_bytes || 0)];
+  const share = available ? 100 * used / (used + available) : 100;
+  const forecast = Number(growth_bytes_per_hour || 0)
+    ? ` The data grows by ${size(growth_bytes_per_hour)} an hour, and at this rate fills the room in ${ago(full_in_seconds)}.` : "";
+  return `Room for new data: ${size(available)} (${share.toFixed(1)} % full), limited by ${limited_by}.${forecast}`;
 }
 
 /** Separate proxies and placement members. @param {VitalsResponse} vitals */

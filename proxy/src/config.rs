@@ -81,7 +81,7 @@ pub struct ProxyConfig {
     pub watch_shards: usize,
     /// The member list of this process's placement member, used until placement's leader answers. Empty if there is none.
     pub members: Vec<ProxyMember>,
-    /// Returns the state of the stores in this process. `None` if it has none; then placement's figures for all stores are used.
+    /// Returns the state of the stores in this process. `None` if it has none.
     pub database: Option<Arc<dyn Fn() -> LocalStoreStatus + Send + Sync>>,
     /// Checks whether this process's placement member takes part in its group. `None` if there is no member.
     pub member: Option<MemberCheck>,

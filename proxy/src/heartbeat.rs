@@ -68,6 +68,8 @@ pub struct ClusterStatus {
     pub raft_index: u64,
     /// The used and available space of all stores.
     pub stores: StoresSize,
+    /// The size of one replica of all data, and the size to which that can grow. `None`: placement has not said.
+    pub data: Option<StoresSize>,
     /// Stores that reject puts.
     pub full: Vec<FullStore>,
     /// Every region has a quorum outside of `full`, so all puts are accepted.
@@ -119,6 +121,8 @@ pub struct Heartbeater {
     placement: Arc<PlacementClient>,
     request: ProxyHeartbeatRequest,
     status: ArcSwap<ClusterStatus>,
+    /// Whether this process has a store, which then sets etcd's metrics of size and quota.
+    has_store: bool,
     held_back: OnceLock<Box<dyn Fn() -> Option<WatchDelay> + Send + Sync>>,
     lacks_users_for: OnceLock<Box<dyn Fn() -> Option<Duration> + Send + Sync>>,
     regions: Arc<RegionClient>,
@@ -163,6 +167,7 @@ impl Heartbeater {
             placement,
             request,
             status: ArcSwap::from_pointee(status),
+            has_store: config.database.is_some(),
             held_back: OnceLock::new(),
             lacks_users_for: OnceLock::new(),
             regions,
@@ -392,6 +397,9 @@ impl Heartbeater {
             let myself = self.request.member_id;
             leaders.observe(status.leader(), status.raft_term, myself);
             member_metrics::set_is_learner(status.is_learner(myself));
+            if let Some(data) = status.data.filter(|_| !self.has_store) {
+                member_metrics::set_size(data);
+            }
         }
     }
 }
@@ -410,6 +418,7 @@ impl ClusterStatus {
             raft_term: 1,
             raft_index: 0,
             stores: StoresSize::default(),
+            data: None,
             full: Vec::new(),
             has_space_for_all: true,
             blocked: Blocklist::default(),
@@ -439,6 +448,11 @@ impl ClusterStatus {
             raft_term,
             raft_index: response.raft_index,
             stores: response.stores.unwrap_or(self.stores),
+            data: match response.data {
+                // A new leader has not heard from all stores yet.
+                Some(data) if data.capacity_bytes == 0 => self.data,
+                data => data,
+            },
             full: self.still_full(response),
             // A new leader has not heard from all stores yet.
             has_space_for_all: if response.stores.is_some() {
@@ -639,6 +653,15 @@ mod tests {
         let changed = status.after(&young, now, now);
         assert_eq!(full(&changed), [3, 1]);
         assert_eq!(full(&changed.after(&heard(6, &[3]), now, now)), [3]);
+    }
+
+    #[tokio::test]
+    async fn size_of_the_data_stays_under_a_new_leader_but_not_under_one_that_never_sends_it() {
+        let (now, size) = (Instant::now(), Some(StoresSize { used_bytes: 7, capacity_bytes: 9 }));
+        let after =
+            |status: &ClusterStatus, data| status.after(&ProxyHeartbeatResponse { data, ..answer(5, &[2]) }, now, now);
+        let known = after(&ClusterStatus::new(members(&[2]).remove(0), &[], now), size);
+        assert_eq!((after(&known, Some(StoresSize::default())).data, after(&known, None).data), (size, None));
     }
 
     #[tokio::test]

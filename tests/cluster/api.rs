@@ -4,6 +4,7 @@ mod compaction;
 mod differential;
 pub(crate) mod etcdctl;
 pub(crate) mod gateway;
+mod history_cursors;
 mod hot_keys;
 mod large_txns;
 pub(crate) mod leases;

@@ -8,4 +8,5 @@ mod memory;
 mod os_limits;
 mod overload;
 mod quotas;
+mod room;
 mod stalled_clients;

@@ -27,6 +27,11 @@ const STORE_DOWN_MS_MIN: u64 = 5_000;
 const OPERATORS_MAX: usize = 10_000;
 /// Every ended operator takes a few hundred bytes.
 const HISTORY_MAX: usize = 100_000;
+/// The longest key prefix in a setting.
+const PREFIX_BYTES_MAX: usize = 256;
+
+/// The name of the setting with the prefix of history cursors.
+pub const HISTORY_CURSORS: &str = "history-cursors";
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct SchedulerSettings {
@@ -34,12 +39,14 @@ pub struct SchedulerSettings {
     pub config: PlannerConfig,
     /// Labels that say where a store is, widest place first.
     pub location_labels: Vec<String>,
+    /// The prefix of the keys that hold back automatic compaction; empty: there are none.
+    pub history_cursors: String,
 }
 
 impl Default for SchedulerSettings {
     fn default() -> Self {
         let location_labels = ["zone", "rack", "host"].map(str::to_owned).to_vec();
-        Self { config: PlannerConfig::default(), location_labels }
+        Self { config: PlannerConfig::default(), location_labels, history_cursors: String::new() }
     }
 }
 
@@ -173,6 +180,14 @@ pub const TABLE: &[SettingSpec] = &[
          needs no load for this; 0: never",
         gather_ops as number, 0 to COUNT_MAX
     ),
+    SettingSpec {
+        name: HISTORY_CURSORS,
+        about: "key prefix under which each leased key holds back automatic compaction, at the revision that is its decimal value; empty: none",
+        print: |settings| settings.history_cursors.clone(),
+        parse: |settings, text| key_prefix(text).map(|prefix| settings.history_cursors = prefix),
+        range: String::new,
+        limit: |_| {},
+    },
     setting!("history-max", "number of finished operators to keep", history_max as number, 0 to HISTORY_MAX),
     setting!("hot-bytes-min", "bytes written per second below which no region is hot", hot_bytes_min as bytes, 0 to BYTES_MAX),
     setting!(
@@ -359,6 +374,16 @@ fn names(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
+/// Backslashes are rejected, because other commands read them as escapes in keys.
+fn key_prefix(text: &str) -> Result<String, String> {
+    match text.len() > PREFIX_BYTES_MAX || text.contains(|letter: char| letter == '\\' || letter.is_control()) {
+        true => Err(format!(
+            "expected a key prefix like /cursors/, of at most {PREFIX_BYTES_MAX} bytes and without backslashes or control characters"
+        )),
+        false => Ok(text.to_owned()),
+    }
+}
+
 fn location_labels(text: &str) -> Result<Vec<String>, String> {
     let labels: Vec<String> = text.split(',').map(|label| label.trim().to_owned()).collect();
     if labels.iter().any(String::is_empty) {
@@ -388,7 +413,8 @@ mod tests {
             let printed = setting.value(&settings);
             let again = settings.with([(setting.name, printed.as_str())]);
             assert_eq!(again.as_ref(), Ok(&settings), "{} = {printed}", setting.name);
-            assert!(settings.with([(setting.name, "-x-,")]).is_err(), "{}", setting.name);
+            let invalid = if setting.name == HISTORY_CURSORS { "a\\x00" } else { "-x-," };
+            assert!(settings.with([(setting.name, invalid)]).is_err(), "{}", setting.name);
         }
     }
 
@@ -406,6 +432,20 @@ mod tests {
         assert_eq!(settings.stored_value("merge-bytes", String::new()), "", "the default again");
         assert_eq!(settings.location_labels, ["dc", "host"]);
         assert_eq!(SettingSpec::named("store-down-seconds-max").unwrap().value(&settings), "7.5");
+    }
+
+    #[test]
+    fn prefix_of_cursors_is_stored_as_it_is_typed() {
+        let stored = |prefix: &str| {
+            let settings = SchedulerSettings::default().with([(HISTORY_CURSORS, prefix)])?;
+            Ok::<_, String>(settings.stored_value(HISTORY_CURSORS, prefix.to_owned()))
+        };
+        for prefix in ["/feeds/", "a=b, c", "größe/", "\"", &"p".repeat(PREFIX_BYTES_MAX)] {
+            assert_eq!(stored(prefix).as_deref(), Ok(prefix));
+        }
+        for prefix in ["a\nb", "\x1b[2J", &"p".repeat(PREFIX_BYTES_MAX + 1)] {
+            assert!(stored(prefix).unwrap_err().contains("expected a key prefix"), "{prefix:?}");
+        }
     }
 
     #[test]

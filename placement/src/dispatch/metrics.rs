@@ -1,6 +1,7 @@
-//! Metrics of placement's leader about regions, stores, moves, backups and the standby. Gauges are set to 0 when it stops leading.
+//! Metrics of placement's leader about regions, stores, space, moves, backups and the standby. Gauges are set to 0 when it stops leading.
 
 use braid_planner::{OperatorStats, PlanOrigin, SchedulerKind, StoreAvailability, StoreView};
+use braid_proto::pb::Room;
 use braid_world::world;
 use metrics::{counter, gauge};
 
@@ -19,11 +20,14 @@ const LATE: &str = "braid_placement_backups_late";
 const NEWEST: &str = "braid_placement_last_backup_timestamp_seconds";
 const KEYS: &str = "braid_placement_keys";
 
-pub struct SchedulingMetrics(());
+pub struct SchedulingMetrics {
+    /// What limits the room, as last published. The recorder cannot delete a series, so it is set to 0 when the limit changes.
+    limited_by: String,
+}
 
 impl SchedulingMetrics {
     pub fn new() -> Self {
-        Self(())
+        Self { limited_by: String::new() }
     }
 
     /// Updates the metrics. Must be called about once a second.
@@ -59,6 +63,21 @@ impl SchedulingMetrics {
         dispatch.counted = tally;
     }
 
+    /// Updates the metrics of the room for new data. All are 0 while it is unknown.
+    pub fn set_room(&mut self, room: &Room) {
+        gauge!("braid_placement_room_available_bytes").set(room.available_bytes as f64);
+        gauge!("braid_placement_room_used_bytes").set(room.used_bytes as f64);
+        gauge!("braid_placement_room_growth_bytes_per_second").set(room.growth_bytes_per_hour as f64 / 3_600.0);
+        if self.limited_by != room.limited_by {
+            let before = std::mem::replace(&mut self.limited_by, room.limited_by.clone());
+            for (by, value) in [(before, 0.0), (room.limited_by.clone(), 1.0)] {
+                if !by.is_empty() {
+                    gauge!("braid_placement_room_limited", "by" => by).set(value);
+                }
+            }
+        }
+    }
+
     /// Updates the metrics of backups and the standby.
     pub fn set_backups(&self, state: &PlacementState) {
         let now_ms = world::unix_ms();
@@ -90,6 +109,7 @@ fn set_standby(status: Option<&StandbyStatus>) {
 impl Drop for SchedulingMetrics {
     fn drop(&mut self) {
         set_standby(None);
+        self.set_room(&Room::default());
         [LATE, NEWEST, KEYS].into_iter().for_each(|name| gauge!(name).set(0.0));
         wanting().for_each(|(_, name)| gauge!("braid_placement_operators", "by" => name).set(0.0));
         STORE_STATES.into_iter().for_each(|state| gauge!("braid_placement_stores", "state" => state).set(0.0));

@@ -16,6 +16,7 @@ use super::send::send;
 use super::{handover_notes, id_pool, machines};
 use crate::context::PlacementContext;
 use crate::liveness::DISCONNECTED;
+use crate::room;
 use crate::state::PlacementState;
 
 /// How many orders are sent at once: each is one call that waits for a store.
@@ -27,7 +28,7 @@ pub async fn run(context: &PlacementContext, term: Term) {
 }
 
 async fn run_checks(context: &PlacementContext, term: Term) {
-    let metrics = SchedulingMetrics::new();
+    let mut metrics = SchedulingMetrics::new();
     let mut quotas = QuotaMonitor::default();
     let mut ticks = tokio::time::interval(context.setup.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -40,7 +41,7 @@ async fn run_checks(context: &PlacementContext, term: Term) {
             tracing::debug!(%error, "failed to allocate peer and region ids");
         }
         let began = Instant::now();
-        let dispensable = schedule(context, term, &metrics);
+        let dispensable = schedule(context, term, &mut metrics);
         quotas.tick(context, term);
         leave_time(&mut ticks, began.elapsed());
         if let Some(dispensable) = dispensable {
@@ -65,7 +66,7 @@ fn leave_time(ticks: &mut Interval, took: Duration) {
 }
 
 /// Runs the schedulers once. Returns a store that can be removed.
-fn schedule(context: &PlacementContext, term: Term, metrics: &SchedulingMetrics) -> Option<RemoveStore> {
+fn schedule(context: &PlacementContext, term: Term, metrics: &mut SchedulingMetrics) -> Option<RemoveStore> {
     let mut guard = context.leader_cache(term);
     let leader_cache = &mut *guard;
     context.replica.read(|state| leader_cache.dispatch.sync(state, &leader_cache.liveness, &context.setup.defaults));
@@ -77,6 +78,9 @@ fn schedule(context: &PlacementContext, term: Term, metrics: &SchedulingMetrics)
     let now = Instant::now();
     metrics.set(&mut leader_cache.dispatch);
     context.replica.read(|state| metrics.set_backups(state));
+    let room = leader_cache.room();
+    leader_cache.data_size = room::as_size(&room);
+    metrics.set_room(&room);
     leader_cache.dispatch.removable_store(&leader_cache.liveness, now)
 }
 

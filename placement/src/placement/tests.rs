@@ -39,6 +39,7 @@ mod readiness;
 mod recovery;
 mod removal;
 mod revisions;
+mod room;
 mod scheduling;
 mod stores;
 mod upgrade;

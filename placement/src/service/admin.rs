@@ -97,6 +97,7 @@ impl Admin for AdminService {
         answer!(self, StoreListResponse, |context, term, answer| {
             answer.stores = stores::list(context, term);
             answer.gathering = context.leader_cache(term).dispatch.planner().gathering().unwrap_or_default();
+            answer.room = Some(context.leader_cache(term).room());
             let members = members::last_known(context, term);
             answer.tolerance = tolerance::evaluate(context, &context.leader_cache(term), &members);
         })

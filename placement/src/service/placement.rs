@@ -16,7 +16,6 @@ use braid_proto::pb::{
     AdmitStore, AwaitDroppedRequest, AwaitDroppedResponse, CompactRequest, CompactResponse, PlacementHeader,
     ProxyHeartbeatRequest, ProxyHeartbeatResponse, RaisedAlarm, RegisterStoreRequest, RegisterStoreResponse,
     RouteRequest, RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
-    StoreStats,
 };
 use braid_world::world;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -466,9 +465,7 @@ impl Placement for PlacementService {
         answer.given_up = self.context.given_up_addresses();
         let (floor, is_short) = {
             let leader_cache = self.context.leader_cache(term);
-            let reserve = leader_cache.dispatch.settings().config.space_reserve;
-            let is_short = |stats: StoreStats| (stats.available_bytes as f64) < stats.capacity_bytes as f64 * reserve;
-            (leader_cache.history_floor, leader_cache.liveness.stats(id).is_some_and(is_short))
+            (leader_cache.history_floor, leader_cache.is_short_of_space(id))
         };
         self.context.replica.read(|state| {
             answer.header.get_or_insert_default().peer_access = Some(state.peer_access());

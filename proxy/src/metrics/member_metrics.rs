@@ -1,6 +1,7 @@
 //! Metrics about this member that etcd's dashboards and alert rules use, with etcd's names: its identity, and what it knows of the leader.
 //! The leader is placement's, as known from the heartbeat.
 
+use braid_proto::pb::StoresSize;
 use metrics::{counter, gauge};
 
 use crate::capabilities::{CLUSTER_VERSION, ETCD_VERSION};
@@ -27,6 +28,13 @@ pub fn promoted() {
 /// Sets whether this member has no vote.
 pub fn set_is_learner(is_learner: bool) {
     gauge!("etcd_server_is_learner").set(if is_learner { 1.0 } else { 0.0 });
+}
+
+/// Sets etcd's size and quota to those of the cluster.
+pub fn set_size(data: StoresSize) {
+    gauge!("etcd_mvcc_db_total_size_in_bytes").set(data.used_bytes as f64);
+    gauge!("etcd_mvcc_db_total_size_in_use_in_bytes").set(data.used_bytes as f64);
+    gauge!("etcd_server_quota_backend_bytes").set(data.capacity_bytes as f64);
 }
 
 /// Counts a request for `/health`.

@@ -135,6 +135,10 @@ async fn status_speaks_of_this_endpoint_and_of_placements_leader() {
     assert_eq!((status.leader, status.raft_term, status.raft_index, status.raft_applied_index), (6, 9, 1236, 1236));
     assert_eq!((status.db_size, status.db_size_in_use, status.db_size_quota), (40_960, 40_960, 2 << 30));
     assert_eq!((status.errors, status.is_learner), (Vec::new(), false));
+    // Once placement knows the room for new data, that counts instead of the local store.
+    cluster.placement.word.lock().data = Some(pb::StoresSize { used_bytes: 996 << 20, capacity_bytes: 1_000 << 20 });
+    let status = client.status(StatusRequest {}).await.expect("served").into_inner();
+    assert_eq!((status.db_size, status.db_size_in_use, status.db_size_quota), (996 << 20, 996 << 20, 1_000 << 20));
     // A leader that has stopped is not named once there is another one.
     cluster.placement.word.lock().leader_member = MEMBER;
     assert_eq!(client.status(StatusRequest {}).await.expect("served").into_inner().leader, MEMBER);

@@ -238,8 +238,9 @@ impl SpaceMonitor {
         metrics::gauge!("etcd_mvcc_db_total_size_in_bytes").set(shown);
         // Free space inside files is reclaimed in the background, so there is nothing to defragment.
         metrics::gauge!("etcd_mvcc_db_total_size_in_use_in_bytes").set(shown);
-        // Alerting rules divide by this, and compare it with the expected size of the data. Without a quota, the disk is the limit.
-        let quota = if self.limits.quota_bytes == 0 { used + disk.available } else { capacity };
+        // Alerting rules divide by this, and compare it with the expected size of the data. It is the size at which puts are
+        // rejected, whether by the quota or by the disk.
+        let quota = (used.max(EMPTY_BYTES) + available).min(capacity);
         metrics::gauge!("etcd_server_quota_backend_bytes").set(quota as f64);
     }
 }

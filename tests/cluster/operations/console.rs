@@ -176,6 +176,10 @@ fn every_screen_answers_its_question() {
     browser.shows("//tr[contains(td, 'backups')][td='every 60 min'][td/span='on time']");
     browser.check_layout("backups");
 
+    screen("Stores");
+    browser.shows("//p[starts-with(., 'Room for new data: ')][contains(., '% full), limited by ')]");
+    screen("Backups");
+
     // Leaders gather only under a load that a test cannot afford.
     browser.run(&format!("{MOCK} mock('StoreList', () => ({{ gathering: 'leaders are gathered on <b>n1</b>' }}));"));
     screen("Stores");

@@ -12,6 +12,8 @@ use braid_proto::pb::{
 
 use super::*;
 
+mod cursors;
+
 impl PlacementDriver {
     async fn compact(&self, revision: i64) -> CompactResponse {
         let answer = self.service().compact(Request::new(CompactRequest { revision })).await;

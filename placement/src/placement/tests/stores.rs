@@ -4,14 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use braid_proto::etcd::etcdserverpb::RangeRequest;
+use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
+use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, EpochMismatch, HashResponse,
     HashedPiece, LeaderCause, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Refusal, Region, RegionEpoch,
     RegionReport, RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, Store, StoreHeartbeatRequest,
-    StoreStats, TransferLeaderRequest, TransferLeaderResponse, region_response,
+    StoreStats, TransferLeaderRequest, TransferLeaderResponse, region_request, region_response,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -48,6 +51,11 @@ struct Inner {
     changes_lost: bool,
     /// The next answers of each store to requests for hashes. After them, all replicas have the same hash.
     hashes: BTreeMap<u64, VecDeque<region_response::Result>>,
+    /// What reads find, by internal key.
+    keys: BTreeMap<Bytes, KeyValue>,
+    refuses_reads: bool,
+    /// The available bytes of the stores whose disks have other files too.
+    available: BTreeMap<u64, u64>,
 }
 
 #[derive(Clone)]
@@ -107,6 +115,19 @@ impl FakeStores {
         self.0.lock().hashes.insert(store, answers.into());
     }
 
+    pub fn put(&self, key: &str, value: &str, lease: i64) {
+        let kv = KeyValue { key: key.to_owned().into(), value: value.to_owned().into(), lease, ..KeyValue::default() };
+        self.0.lock().keys.insert(user_key(&kv.key), kv);
+    }
+
+    pub fn refuse_reads(&self) {
+        self.0.lock().refuses_reads = true;
+    }
+
+    pub fn set_available(&self, store: u64, bytes: u64) {
+        self.0.lock().available.insert(store, bytes);
+    }
+
     /// How many orders have changed peers or merged regions.
     pub fn changes(&self) -> usize {
         self.0.lock().changes
@@ -141,7 +162,7 @@ impl FakeStores {
             life: 1,
             stats: Some(StoreStats {
                 capacity_bytes: CAPACITY,
-                available_bytes: CAPACITY - used_bytes,
+                available_bytes: inner.available.get(&store).copied().unwrap_or(CAPACITY - used_bytes),
                 used_bytes,
                 ..StoreStats::default()
             }),
@@ -363,11 +384,28 @@ impl Inner {
         self.regions.insert(led.region.id, led);
         MergeRegionResponse { region, ..Default::default() }
     }
+
+    fn read(&self, store: u64, request: &RegionRequest, range: &RangeRequest) -> region_response::Result {
+        let keys = KeyRange::user(&range.key, &range.range_end);
+        let is_served = |led: &Led| {
+            led.leader == store && led.region.epoch == request.epoch && led.region.range().contains_range(&keys)
+        };
+        if self.refuses_reads || !self.regions.get(&request.region_id).is_some_and(is_served) {
+            return region_response::Result::Refusal(Refusal::default());
+        }
+        let kvs: Vec<KeyValue> = self.keys.range(keys.start..keys.end).map(|(_, kv)| kv.clone()).collect();
+        let count = kvs.len() as i64;
+        region_response::Result::Range(braid_proto::range::finish(range, kvs, count))
+    }
 }
 
 impl StoreOrders for FakeStores {
     fn query_replica(&self, store: &Store, _: ClusterId, request: RegionRequest) -> OrderResult<RegionResponse> {
         self.answer(store, |inner| {
+            if let Some(region_request::Op::Read(read)) = &request.op {
+                let result = read.range.as_ref().map(|range| inner.read(store.id, &request, range));
+                return RegionResponse { result, ..RegionResponse::default() };
+            }
             let Some(led) = inner.regions.get(&request.region_id) else { return RegionResponse::default() };
             let usual = match led.region.epoch == request.epoch {
                 true => region_response::Result::HashedPiece(HashedPiece {

@@ -9,8 +9,8 @@ use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
     AddMember, ChangeMembersRequest, HealthRequest, JoinRequest, MemberResponse, PendingUpgrade, ProxyHeartbeatRequest,
-    QuotaReport, RaisedAlarm, RemoveStore, UpgradeFinalizeRequest, UpgradeHoldRequest, UpgradeStatus,
-    UpgradeStatusRequest,
+    QuotaReport, RaisedAlarm, RemoveStore, SchedulerSetRequest, UpgradeFinalizeRequest, UpgradeHoldRequest,
+    UpgradeStatus, UpgradeStatusRequest,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -395,5 +395,23 @@ async fn a_member_that_restarts_with_too_old_a_release_has_no_vote_until_it_is_u
     assert!(!upgrade.group.members.values().any(PlacementDriver::leads));
     upgrade.group.net.disguise(old, None);
     upgrade.group.leader().await;
+    upgrade.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_cursors_can_be_set_only_after_the_rise() {
+    let mut upgrade = Upgrade::start(1).await;
+    let set = async |prefix: &str| {
+        let settings = [("history-cursors".to_owned(), prefix.to_owned())].into();
+        let request = Request::new(SchedulerSetRequest { settings, ..Default::default() });
+        upgrade.during(upgrade.admin().await.scheduler_set(request)).await.expect("answered").into_inner().failed
+    };
+    assert!(set("feeds/").await.ends_with("`braid admin upgrade finalize`"));
+    assert_eq!(set("").await, "");
+    assert_eq!(upgrade.finalize().await, "");
+    upgrade.store_runs(Some(Runs::Closed));
+    upgrade.close_members();
+    upgrade.wait().await;
+    assert_eq!(set("feeds/").await, "");
     upgrade.group.stop_all().await;
 }

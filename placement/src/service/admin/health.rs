@@ -37,6 +37,7 @@ mod backups;
 mod calls;
 mod certificates;
 mod crashes;
+mod cursors;
 mod damage;
 mod deletes;
 mod growth;
@@ -72,7 +73,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [HealthCheckFn; 30] = [
+const CHECKS: [HealthCheckFn; 31] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -96,6 +97,7 @@ const CHECKS: [HealthCheckFn; 30] = [
     access_lists::check,
     standby::check,
     backups::check,
+    cursors::check,
     schedulers::check,
     proxies::check,
     proxies::check_users,

@@ -1,6 +1,7 @@
 //! Removes from answers about the last hour what their caller may not see. The role `braid-admin` gives no access to keys, and only root
 //! may list users. The figures stay, so that they still add up.
 
+use braid_proto::admin::CURSOR_FINDINGS;
 use braid_proto::key::prefix_end;
 use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{
@@ -41,6 +42,12 @@ impl Redact for HealthResponse {
     fn redact(&mut self, caller: &Caller) {
         if let Some(failure) = &mut self.failure {
             hide_names(caller, failure);
+        }
+        // Whoever may set the prefix of the cursors could otherwise read leased keys under any prefix.
+        for notice in self.notices.iter_mut().filter(|notice| CURSOR_FINDINGS.contains(&notice.kind.as_str())) {
+            if !caller.is_root() {
+                notice.text = format!("a notice about history cursors ({}) needs the role root", notice.kind);
+            }
         }
     }
 }

@@ -161,14 +161,14 @@ groups:
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: "The store of {{ $labels.instance }} will be full within a day at the current growth rate"
+      summary: "{{ $labels.instance }} will run out of space within a day at the current growth rate"
       runbook_url: docs/operations/alerts.md#braidstorefullsoon
   - alert: BraidStoreNearlyFull
     expr: "braid_store_free_bytes{job=~\".*braid.*\"} < 2 * braid_store_free_bytes_min{job=~\".*braid.*\"} or etcd_mvcc_db_total_size_in_bytes{job=~\".*braid.*\"} > 0.9 * etcd_server_quota_backend_bytes{job=~\".*braid.*\"}"
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "The store of {{ $labels.instance }} is nearly full"
+      summary: "{{ $labels.instance }} has nearly run out of space"
       runbook_url: docs/operations/alerts.md#braidstorenearlyfull
   - alert: BraidCompactionWaitsForSpace
     expr: "braid_store_compactions_wait_for_space{job=~\".*braid.*\"} == 1"

@@ -8,11 +8,12 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::StoreListRequest;
 use serde::Serialize;
 
+use super::room::RoomView;
 use super::view::StoreStateView;
 use crate::args::store::StoreSelector;
 use crate::connection::AdminSession;
 use crate::output::CommandOutput;
-use crate::table::count;
+use crate::table::{count, plain};
 use crate::tolerance::ToleranceView;
 
 /// All stores, by id.
@@ -27,13 +28,23 @@ pub struct StoreList {
     /// On which stores leaders are gathered, and why.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub gathering: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub room: Option<RoomView>,
+    /// Why `room` is absent, for people.
+    #[serde(skip)]
+    pub room_unknown: Option<String>,
 }
 
 pub async fn run(connection: &mut AdminSession) -> Result<StoreList> {
     let answer = connection.query(StoreListRequest {}).await?;
     let mut stores: Vec<StoreStateView> = answer.stores.into_iter().map(StoreStateView::from).collect();
     stores.sort_by_key(|store| store.id);
-    Ok(StoreList { stores, all: false, tolerance: answer.tolerance.map(Into::into), gathering: answer.gathering })
+    let (room, room_unknown) = match RoomView::of(answer.room) {
+        Ok(room) => (Some(room), None),
+        Err(why) => (None, Some(why)),
+    };
+    let tolerance = answer.tolerance.map(Into::into);
+    Ok(StoreList { stores, all: false, tolerance, gathering: answer.gathering, room, room_unknown })
 }
 
 impl StoreList {
@@ -156,9 +167,14 @@ impl CommandOutput for StoreList {
         there.iter().for_each(|store| store.row(&mut table));
         let tolerance = self.tolerance.as_ref().map(ToleranceView::line).unwrap_or_default();
         let gathering = if self.gathering.is_empty() { String::new() } else { format!("{}\n", self.gathering) };
+        let room = match &self.room_unknown {
+            Some(why) => format!("room for new data: unknown, because {}\n", plain(why)),
+            None => self.room.as_ref().map(RoomView::lines).unwrap_or_default(),
+        };
+        let footer = [gathering, tolerance, room].concat();
         match gone.len() as u64 {
-            0 => format!("{table}{gathering}{tolerance}"),
-            gone => format!("{table}({}: --all shows them)\n{gathering}{tolerance}", count(gone, "removed store")),
+            0 => format!("{table}{footer}"),
+            gone => format!("{table}({}: --all shows them)\n{footer}", count(gone, "removed store")),
         }
     }
 }
@@ -192,6 +208,14 @@ mod tests {
         assert!(list.text().ends_with("shows them)\nleaders are gathered on store-3 (s3)\n"), "{}", list.text());
         list.all = true;
         assert!(list.text().contains("store-4"), "{}", list.text());
+    }
+
+    #[test]
+    fn stores_are_listed_beside_a_release_that_knows_no_room() {
+        let list = StoreList { room_unknown: RoomView::of(None).err(), ..listed(vec![store(3, "up", None)]) };
+        let text = list.text();
+        assert!(text.contains("store-3") && text.contains("\nroom for new data: unknown, because the"), "{text}");
+        assert_eq!(serde_json::to_value(&list).unwrap().get("room"), None);
     }
 
     #[test]
