@@ -49,12 +49,7 @@ impl AuthService {
         lengths.map_err(|why| Status::invalid_argument(format!("braid: {why}")))?;
         let answer = self.context.placement.change_users(request, timeouts.deadline).await;
         let answer = answer.map_err(|error| match error {
-            ClientError::Refused(status) if status.code() == Code::FailedPrecondition => {
-                if status.metadata().contains_key(TOOK_EFFECT) {
-                    audit::with(|record| record.display("confirmed", false).end(None));
-                }
-                status
-            }
+            ClientError::Refused(status) if status.code() == Code::FailedPrecondition => precondition_error(status),
             error => {
                 tracing::debug!(target: LOG_TARGET, %error, "cannot change users and roles");
                 read_revision::unconfirmed(&error, timeouts).into()
@@ -90,6 +85,15 @@ impl AuthService {
         }
         Ok(timeouts)
     }
+}
+
+/// The client's error for placement's FAILED_PRECONDITION. Clients take that code to mean that nothing has changed.
+fn precondition_error(status: Status) -> Status {
+    if !status.metadata().contains_key(TOOK_EFFECT) {
+        return status;
+    }
+    audit::with(|record| record.display("confirmed", false).end(None));
+    Status::with_metadata(Code::Unknown, status.message(), status.metadata().clone())
 }
 
 /// Fails if `change` would store more than the limits allow. What is stored already can still be used and removed.
@@ -233,5 +237,21 @@ impl EtcdAuth for AuthService {
         self.context.may_read(Some(timeouts)).await?;
         let roles = self.read_auth_store(timeouts, AuthStore::role_names).await?;
         Ok(Response::new(AuthRoleListResponse { header: self.header().await, roles }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::metadata::MetadataValue;
+
+    use super::*;
+
+    #[test]
+    fn a_change_that_took_effect_is_not_reported_as_rejected() {
+        let mut status = Status::failed_precondition("why");
+        assert_eq!(precondition_error(status.clone()).code(), Code::FailedPrecondition);
+        status.metadata_mut().insert(TOOK_EFFECT, MetadataValue::from_static("true"));
+        let error = precondition_error(status);
+        assert_eq!((error.code(), error.message()), (Code::Unknown, "why"));
     }
 }

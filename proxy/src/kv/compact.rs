@@ -36,9 +36,12 @@ pub async fn compact(
     }
     context.seen.note_compacted(revision);
     if physical {
-        let timeouts = Timeouts::of(metadata, PHYSICAL_MAX);
-        let wait = context.placement.await_dropped(AwaitDroppedRequest { revision }, timeouts.deadline);
-        wait.await.map_err(|error| failed(error, timeouts))?;
+        let deadline = Timeouts::of(metadata, PHYSICAL_MAX).deadline;
+        if let Err(why) = context.placement.await_dropped(AwaitDroppedRequest { revision }, deadline).await {
+            tracing::debug!(%why, "cannot wait for a physical compaction");
+            // The compaction has happened. "No leader" would tell the client that it has not.
+            return Err(braid_proto::error::TIMEOUT.into());
+        }
     }
     Ok(CompactionResponse { header: context.header(response.revision) })
 }

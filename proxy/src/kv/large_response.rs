@@ -25,6 +25,8 @@ struct LargeResponse {
     done: Done,
     /// Encoded.
     length: usize,
+    /// Whether the request may have changed keys.
+    is_write: bool,
     budget: MemoryBudget,
 }
 
@@ -41,18 +43,30 @@ pub fn response<T: Message + Default>(
         return Response::new(answer);
     }
     let mut response = Response::new(T::default());
-    response.extensions_mut().insert(LargeResponse { done: kind(answer), length, budget: budget.clone() });
+    response.extensions_mut().insert(LargeResponse { done: kind(answer), length, is_write, budget: budget.clone() });
     response
 }
 
 /// The response that is sent to the client.
 pub fn written(mut response: http::Response<Body>) -> http::Response<Body> {
-    let Some(LargeResponse { done, length, budget }) = response.extensions_mut().remove() else { return response };
+    let Some(LargeResponse { done, length, is_write, budget }) = response.extensions_mut().remove() else {
+        return response;
+    };
     let Ok(length) = u32::try_from(length) else {
-        return Status::resource_exhausted("braid: the response exceeds 4 GiB; use a limit").into_http();
+        return too_large(is_write).into_http();
     };
     let pieces = ChunkedMessage::with_prefix([&[0], &length.to_be_bytes()[..]].concat(), done);
     response.map(|_| Body::new(LargeResponseBody { pieces, budget, ended: false }))
+}
+
+/// The error for a response that no gRPC message can hold. Clients take RESOURCE_EXHAUSTED to mean that a write was not applied.
+fn too_large(is_write: bool) -> Status {
+    match is_write {
+        true => Status::unknown(
+            "braid: the request was executed, but its response exceeds 4 GiB; read the keys in pages, and delete without prev_kv",
+        ),
+        false => Status::resource_exhausted("braid: the response exceeds 4 GiB; use a limit"),
+    }
 }
 
 struct LargeResponseBody {
@@ -73,5 +87,29 @@ impl hyper::body::Body for LargeResponseBody {
             return Poll::Ready(None);
         }
         Poll::Ready(Some(Ok(Frame::trailers(success()))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::etcd::etcdserverpb::DeleteRangeResponse;
+    use braid_proto::etcd::mvccpb::KeyValue;
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn a_write_whose_response_is_too_large_is_not_reported_as_rejected() {
+        // All keys share one value's memory.
+        let kv = KeyValue { value: vec![0_u8; 1 << 20].into(), ..KeyValue::default() };
+        let answer = DeleteRangeResponse { prev_kvs: vec![kv; 4_096], ..DeleteRangeResponse::default() };
+        for (is_write, code) in [(true, Code::Unknown), (false, Code::ResourceExhausted)] {
+            let served = response(answer.clone(), Done::ResponseDeleteRange, is_write, &MemoryBudget::default());
+            let large = served.extensions().get::<LargeResponse>().expect("it is sent in pieces").clone();
+            let mut sent = http::Response::new(Body::empty());
+            sent.extensions_mut().insert(large);
+            let status = Status::from_header_map(written(sent).headers()).expect("an error");
+            assert_eq!(status.code(), code, "{status}");
+        }
     }
 }

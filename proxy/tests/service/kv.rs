@@ -227,6 +227,8 @@ async fn a_physical_compaction_waits_for_the_disks_as_long_as_its_client() {
     let mut timed = tonic::Request::new(CompactionRequest { revision: 3, physical: true });
     // The proxy answers 100 ms before the client's own clock.
     timed.set_timeout(Duration::from_secs(2));
+    // Not "no leader", which would mean that nothing was compacted.
+    timed.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
     fails_as(client.kv.compact(timed).await, error::TIMEOUT);
     fails_as(client.kv.compact(CompactionRequest { revision: 3, physical: false }).await, error::COMPACTED);
 }
