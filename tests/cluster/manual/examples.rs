@@ -41,6 +41,63 @@ fn the_examples_do_what_they_say() {
     assert_eq!(left, ["counter", "15"], "the leases took everything else");
 }
 
+#[test]
+fn the_recipes_for_clients_do_what_they_say() {
+    let cluster = TestCluster::dev(&["--stores", "3", "--regions", "8"]);
+    wait_fully_replicated(&cluster, 8);
+    feed(&cluster);
+    catalog(&cluster);
+}
+
+fn feed(cluster: &TestCluster) {
+    cluster.admin(&["scheduler", "set", "history-cursors=cursors/"]);
+    let etcdctl = Etcdctl::of(cluster);
+    let write = |args: &[&str]| etcdctl.json(args)["header"]["revision"].to_string();
+    let start = || run(cluster, "feed", &["search", "files/"]);
+    let kill_at = |feed: RunningProgram, revision: &str| {
+        crate::harness::wait_for(&format!("the cursor at {revision}"), || {
+            (etcdctl.lines(&["get", "cursors/search"]) == ["cursors/search", revision]).then_some(())
+        });
+        feed.kill();
+    };
+
+    write(&["put", "files/a", "1"]);
+    let feed = start();
+    feed.says("reset");
+    feed.says("put files/a");
+    let revision = write(&["put", "files/b", "1"]);
+    feed.says("put files/b");
+    kill_at(feed, &revision);
+    assert!(etcdctl.json(&["get", "cursors/search"])["kvs"][0]["lease"].is_number(), "only a leased key holds history");
+
+    let revision = write(&["del", "files/a"]);
+    let feed = start();
+    feed.says("delete files/a");
+    kill_at(feed, &revision);
+
+    // An explicit compaction ignores cursors.
+    let revision = write(&["put", "files/c", "1"]);
+    etcdctl.lines(&["compaction", &revision]);
+    let feed = start();
+    ["reset", "put files/b", "put files/c"].into_iter().for_each(|line| feed.says(line));
+}
+
+fn catalog(cluster: &TestCluster) {
+    let output = |args: &[&str]| run(cluster, "catalog", args).remaining_output();
+    // More than a page of the counter's keys, and of one directory. All writers create the same objects, and each is counted once.
+    let logs: Vec<String> = (0..110).map(|number| format!("objects/logs/{number}")).collect();
+    let mut create = vec!["create", "10", "objects/a", "objects/logs.txt", "objects/logs0", "objects/z/1", "objects0"];
+    create.extend(logs.iter().map(String::as_str));
+    let programs = [&create[..], &create[..], &["fold"][..]].map(|args| run(cluster, "catalog", args));
+    assert!(programs.into_iter().all(|program| program.remaining_output().is_empty()));
+    assert_eq!(output(&["bytes"]), ["1150"]);
+    assert_eq!(output(&["fold"]), [""; 0]);
+    assert_eq!([output(&["bytes"]), output(&["count", "counters/bytes/"])], [["1150"], ["1"]]);
+    assert_eq!(output(&["count", "objects/"]), ["114"]);
+    assert_eq!(output(&["list", "objects/"]), ["a", "logs.txt", "logs/", "logs0", "z/"]);
+    assert_eq!(output(&["list", "objects/logs/"]).len(), 110);
+}
+
 fn discovery(cluster: &TestCluster) {
     let run = |args: &[&str]| run(cluster, "discovery", args);
     let first = run(&["serve", "web", "10.0.0.1:80"]);
