@@ -20,6 +20,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde::Serialize;
 
+use crate::admin::AdminEndpoint;
 use crate::cluster::{Binary, ClusterSetup, ProcessCluster};
 use crate::keys::{Distribution, KeySpace};
 use crate::loader::Loader;
@@ -60,6 +61,9 @@ pub struct CompareOptions {
     pub duration: Option<Duration>,
     /// Warm-up time before each measurement.
     pub warmup: Duration,
+    /// If set, separate stores get no fixed layout. Their schedulers keep running, and have this long under the first row's load before
+    /// anything is measured.
+    pub settle: Option<Duration>,
     /// Keys and value size, loaded on both sides before the first row.
     pub keys: KeySpace,
     /// TCP connections of the client.
@@ -300,6 +304,12 @@ fn run_on_pair(options: &CompareOptions, dir: &Path, mut tell: impl FnMut(&str))
             }
         }
     }
+    for (cluster, name) in clusters.iter().zip(&options.names).filter(|(cluster, _)| cluster.has_separate_roles()) {
+        if let Some(duration) = options.settle {
+            let layout = settle(options, cluster, duration, &runtime).with_context(|| format!("settling {name}"))?;
+            tell(&format!("{name}: after {duration:?} of load, {layout}"));
+        }
+    }
     let mut rounds = vec![Vec::new(); options.rows.len()];
     for round in 1..=options.rows.iter().map(|&row| options.rounds(row)).max().unwrap_or(0) {
         for &number in measures.iter().filter(|&&number| round <= options.rounds(options.rows[number])) {
@@ -357,10 +367,29 @@ fn start(
     runtime.block_on(cluster.ready(READY))?;
     // The client of a secure cluster may not move leaders.
     let is_open = options.setups.iter().all(|setup| !setup.secure);
-    if cluster.has_separate_roles() || options.bursts && is_open {
+    if options.settle.is_none() && (cluster.has_separate_roles() || options.bursts && is_open) {
         runtime.block_on(layout::arrange(&mut cluster))?;
     }
     Ok(cluster)
+}
+
+/// Runs the first row's load for `duration`, so that the schedulers can react to it. Returns a description of the resulting layout.
+fn settle(
+    options: &CompareOptions,
+    cluster: &ProcessCluster,
+    duration: Duration,
+    runtime: &tokio::runtime::Runtime,
+) -> anyhow::Result<String> {
+    let row = *options.rows.first().context("there is no row")?;
+    let RowWorkload::Measure(workload) = row.workload else { anyhow::bail!("{row} is no load") };
+    let load = RunPlan { warmup: Duration::ZERO, duration, ..plan(options, row, 0, cluster) };
+    let bar = progress::timing(&format!("settling under {row}"), duration);
+    workload.run(&load, options.shape, &bar)?;
+    bar.finish_and_clear();
+    let stores =
+        runtime.block_on(async { AdminEndpoint::connect(&cluster.members[0].client).await?.stores().await })?;
+    let (replicas, leaders): (Vec<_>, Vec<_>) = stores.iter().map(|store| (store.replicas, store.leaders)).unzip();
+    Ok(format!("the stores have {replicas:?} replicas and {leaders:?} leaders"))
 }
 
 /// A side's version. If both sides are the same system, also its path and environment, because the versions may be equal.

@@ -21,6 +21,7 @@ Examples:
   loadtest compare --etcd-bin /usr/local/bin/etcd --rows restart:3,page-500-count:1 --keys 1000000
   loadtest compare --bursts --braid-bin new/braid --braid-bin old/braid
   loadtest compare --bursts --braid-stores 6 --rows create:192,create:1
+  loadtest compare --braid-stores 6 --settle-seconds 60 --rows put:256
   loadtest compare --rows watch-progress:1000 --braid-regions 24
   loadtest compare --env BRAID_LOG_LEVEL=debug --rows put:64
   loadtest compare --cost-of-security --rows put:64,get:64 --rounds 7";
@@ -98,6 +99,10 @@ pub struct CompareArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..))]
     #[arg(conflicts_with_all = ["all", "sizes", "secure", "cost_of_security"])]
     braid_stores: Option<u8>,
+    /// With --braid-stores: leave the layout to the schedulers, and run the first row's load for this long before measuring. Leaders
+    /// gather within 60 s
+    #[arg(long, value_name = "S", requires = "braid_stores", conflicts_with = "bursts")]
+    settle_seconds: Option<f64>,
     /// Number of braid's regions that leases start in
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     braid_lease_regions: u32,
@@ -172,6 +177,7 @@ impl CompareArgs {
             rounds: self.rounds.into(),
             duration,
             warmup: Duration::try_from_secs_f64(self.warmup_seconds).context("--warmup-seconds")?,
+            settle: self.settle_seconds.map(Duration::try_from_secs_f64).transpose().context("--settle-seconds")?,
             keys,
             connections: self.connections,
             threads: self.threads,
@@ -262,6 +268,13 @@ mod tests {
     fn bursts_and_stores_have_their_own_defaults() {
         let defaults = |given: &[&str]| flags(given).map(|it| (it.rows.len(), it.rounds, it.braid_regions)).unwrap();
         assert_eq!([defaults(&[]), defaults(&["--bursts", "--braid-stores=6"])], [(6, 3, 1), (3, 6, 48)]);
+    }
+
+    #[test]
+    fn only_long_rounds_on_separate_stores_settle() {
+        assert_eq!(flags(&["--braid-stores=6", "--settle-seconds=60"]).unwrap().settle_seconds, Some(60.0));
+        assert!(flags(&["--settle-seconds=60"]).is_err());
+        assert!(flags(&["--braid-stores=6", "--settle-seconds=60", "--bursts"]).is_err());
     }
 
     #[test]

@@ -58,6 +58,7 @@ fn options(rows: &[&str]) -> CompareOptions {
         rounds: 2,
         duration: None,
         warmup: Duration::ZERO,
+        settle: None,
         keys: KeySpace { prefix: "bench/".into(), count: 1_000, value_bytes: 64 },
         connections: 8,
         threads: None,

@@ -17,6 +17,7 @@ fn plan(stores: usize) -> GrowthPlan {
         rounds: 1,
         scaling: ScalingPlan {
             dilation_per_store: 1,
+            same_dilation: None,
             start_dilation: 1,
             proxies: Some(2),
             keys_per_store: None,

@@ -23,6 +23,7 @@ TCP segments are counted with `ss`.
 Examples:
   loadtest run growth --chart scaling.svg
   loadtest run growth --stores 3,24 --workloads put,watched-put --rounds 3
+  loadtest run growth --stores 3,24 --workloads get,put --dilation 240
   loadtest run growth --parts joining --shares 70 --trace
   loadtest run growth --parts cost,watch --stores 3,12 --rounds 3";
 
@@ -56,6 +57,9 @@ pub struct GrowthArgs {
     /// Scaling: the servers' clocks run slower by this times the number of stores; less for puts at a fixed rate
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     dilation_per_store: u16,
+    /// Scaling: the same dilation for every number of stores. Repeat with another one to see how much the ratios depend on the model
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "dilation_per_store")]
+    dilation: Option<u16>,
     /// Scaling: the dilation while a cluster is set up or idle; raise it if a large one fails to start on a busy machine
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     start_dilation: u16,
@@ -142,6 +146,7 @@ impl GrowthArgs {
             rounds: self.rounds.into(),
             scaling: ScalingPlan {
                 dilation_per_store: self.dilation_per_store.into(),
+                same_dilation: self.dilation.map(u32::from),
                 start_dilation: self.start_dilation.into(),
                 proxies: self.started.proxies.map(usize::from),
                 keys_per_store: self.keys.is_none().then_some(DILATED_KEYS_PER_STORE),
@@ -203,7 +208,8 @@ mod tests {
 
     #[test]
     fn flags_make_a_plan() {
-        let plan = plan(&["--stores", "3,5", "--placements", "3"]).unwrap();
+        let plan = plan(&["--stores", "3,5", "--placements", "3", "--dilation", "240"]).unwrap();
+        assert_eq!(plan.scaling.same_dilation, Some(240));
         assert_eq!((plan.stores, plan.placements, plan.clients_per_store), (Some(vec![3, 5]), 3, None));
     }
 

@@ -63,6 +63,8 @@ pub enum ScalingLoad {
 pub struct ScalingPlan {
     /// The dilation of closed loops is this times the number of stores.
     pub dilation_per_store: u32,
+    /// Replaces that product in every cluster. The dilation affects the results, so this compares sizes under the same conditions.
+    pub same_dilation: Option<u32>,
     /// The dilation while a cluster is set up or idle. Without any, a large cluster loses its leaders on a busy machine.
     pub start_dilation: u32,
     /// None: two for every three stores.
@@ -133,7 +135,7 @@ impl ScalingPlan {
 
     /// A fixed rate needs few cores, and a lower dilation gives more samples.
     fn dilation(&self, load: ScalingLoad, stores: usize) -> u32 {
-        let saturated = self.dilation_per_store * stores as u32;
+        let saturated = self.same_dilation.unwrap_or(self.dilation_per_store * stores as u32);
         let needed = if load.is_paced() { (saturated / 5).max(20).min(saturated) } else { saturated };
         needed.max(self.start_dilation)
     }
@@ -296,6 +298,7 @@ mod tests {
 
     const PLAN: ScalingPlan = ScalingPlan {
         dilation_per_store: 10,
+        same_dilation: None,
         start_dilation: 1,
         proxies: None,
         keys_per_store: None,
@@ -313,6 +316,13 @@ mod tests {
         }
         assert_eq!([ScalingLoad::WatchedPut, ScalingLoad::Put].map(|load| PLAN.dilation(load, 24)), [48, 240]);
         assert_eq!(ScalingPlan { start_dilation: 25, ..PLAN }.dilation(ScalingLoad::PacedPut, 3), 25);
+    }
+
+    #[test]
+    fn all_sizes_can_have_the_same_dilation() {
+        let dilations = |plan: &ScalingPlan| [3, 24].map(|stores| plan.dilation(ScalingLoad::Get, stores));
+        assert_eq!(dilations(&PLAN), [30, 240]);
+        assert_eq!(dilations(&ScalingPlan { same_dilation: Some(360), ..PLAN }), [360, 360]);
     }
 
     #[test]

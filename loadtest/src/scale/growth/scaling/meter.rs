@@ -133,7 +133,7 @@ fn activity(
 fn why_invalid(usage: &ClusterActivity, real_cores: f64, machine_cores: u32) -> Option<String> {
     if real_cores > BUSY_SHARE_MAX * f64::from(machine_cores) {
         return Some(format!(
-            "the machine was saturated ({real_cores:.2} of {machine_cores} cores): stop other work, or raise --dilation-per-store"
+            "the machine was saturated ({real_cores:.2} of {machine_cores} cores): stop other work, or raise the dilation"
         ));
     }
     let busiest = usage.busiest_cores("");
