@@ -2,7 +2,8 @@
 
 1. The first run copies braid and etcd into the results directory. Every step uses these copies, so all figures are from one build.
 2. A step is one `loadtest` command. Its result is kept, and it runs again only if it is named. A failed step does not stop the others.
-3. The results directory gets a copy of the page with the tables so far. When all steps have finished, docs/ gets the page and its chart.
+3. The results directory gets a copy of the page with the tables so far. When all steps have finished, docs/ gets the page and its chart,
+   and the README and sizing.md get the text that depends on the tables.
 
 Delete the results directory to measure another build.
 """
@@ -22,8 +23,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import tables
+from summaries import SUMMARIES
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
+ROOT = Path(__file__).resolve().parents[2]
+DOCS = ROOT / "docs"
 PAGE = "benchmarks.md"
 # The run with three replicas needs this many times its size: the source and the standby need once each, moves and logs the rest.
 DISK_PER_BYTE = 3
@@ -51,30 +54,39 @@ def steps(gigabytes: int, is_quick: bool) -> list[Step]:
     short = "--keys 2000 --rounds 1 --seconds 0.3 --warmup-seconds 0.1"
     reads = "get:256,range-1000:16,page-500-count:1,put:1,watch-fanout:100,watch-keys:10000,watch-latency:300,lease-churn:64"
     writes = "--seconds 20 --rows put:256,create:256"
-    stores = "--braid-stores 6"
-    few_regions = f"{short} --braid-regions 6"
+    # Leaders gather only after a minute of load.
+    stores = "--braid-stores 6 --settle-seconds 60"
+    few_regions = f"{short} --braid-regions 6 --settle-seconds 1"
+    scaling, short_scaling = "--rounds 3 --seconds 6 --workloads get,put", "--rounds 1 --seconds 0.5"
+    short_phases = "--keys 10000 --phases updates:1s,gets:1s"
     small = "--size 10MB --regions 6 --steady-seconds 2"
     lifecycle = "--size 2GB --incompressible --no-control --phases steady,join,lost,restart,backup,drain,verify"
     return [
         Step("servers-writes", 5.5, "compare", writes, short),
         Step("servers-reads", 5.5, "compare", f"--seconds 3 --rows {reads}", f"{short} --keys 10000"),
-        Step("stores-writes", 6, "compare", f"{stores} {writes}", few_regions),
-        Step("stores-reads", 3, "compare", f"{stores} --seconds 3 --rows get:256,put:1,create:1", few_regions),
-        Step("hot-directory", 2, "compare", f"{stores} --keys 2000 --rounds 5 --seconds 5 --rows hot-directory:32", few_regions),
+        Step("stores-writes", 7, "compare", f"{stores} {writes}", few_regions),
+        Step("stores-reads", 4, "compare", f"{stores} --seconds 3 --rows get:256,put:1,create:1", few_regions),
+        Step("hot-directory", 3, "compare", f"{stores} --keys 2000 --rounds 5 --seconds 5 --rows hot-directory:32", few_regions),
         Step(
             "above-memory",
             4,
             "run overwrite",
             "--servers 1 --memory-mib 1024 --keys 3000000 --value-bytes 1000 --retention 30s --phases updates:60s,gets:15s",
-            "--keys 10000 --phases updates:1s,gets:1s",
+            short_phases,
         ),
+        # As many keys for its memory as sizing.md allows.
         Step(
-            "scaling",
-            9,
-            "run growth",
-            "--stores 3,24 --rounds 3 --seconds 6 --workloads get,put,create,saturated-watch",
-            "--stores 3,4 --rounds 1 --seconds 0.5",
+            "many-keys",
+            6,
+            "run overwrite",
+            "--servers 1 --memory-mib 512 --keys 25000000 --value-bytes 72 --compressible-percent 50 --retention 30s "
+            "--phases updates:30s,gets:15s",
+            short_phases,
         ),
+        Step("scaling", 9, "run growth", f"--stores 3,24 {scaling},create,saturated-watch", f"--stores 3,4 {short_scaling}"),
+        # Both sizes at the same dilation, twice. The step above has measured the larger cluster at the first one.
+        Step("scaling-same", 1.5, "run growth", f"--stores 3 --dilation 240 {scaling}", f"--dilation 40 {short_scaling}"),
+        Step("scaling-slower", 5, "run growth", f"--stores 3,24 --dilation 360 {scaling}", f"--stores 3,4 --dilation 60 {short_scaling}"),
         Step("restarts", 2, "run restarts", "", "--seconds 1"),
         Step(
             "overload",
@@ -89,10 +101,10 @@ def steps(gigabytes: int, is_quick: bool) -> list[Step]:
         ),
         Step(
             "three-replicas",
-            8 + 1.3 * gigabytes,
+            6 + 1.3 * gigabytes,
             "lifecycle",
             f"--size {gigabytes}GB --value-bytes 3000 --set space-reserve=0.01 --no-control --compact-seconds 60 "
-            "--overwrite-seconds 300 --phases steady,join,standby,verify",
+            "--overwrite-seconds 180 --phases steady,join,standby,verify",
             f"{small} --compact-seconds 3 --overwrite-seconds 10",
         ),
     ]
@@ -199,6 +211,20 @@ def publish(directory: Path, setup: tables.Json, finished: dict[str, tables.Json
     print(f"figures: wrote {directory / PAGE}")
 
 
+def publish_summaries(setup: tables.Json, finished: dict[str, tables.Json], copies: Path | None) -> None:
+    """Changes the pages themselves, unless there is a directory for `copies`."""
+    for page, renderers in SUMMARIES.items():
+        target = copies / Path(page).name if copies else ROOT / page
+        target.write_text(tables.fill((ROOT / page).read_text(), {name: render(setup, finished) for name, render in renderers.items()}))
+        print(f"figures: wrote {target}")
+
+
+def check_markers() -> None:
+    tables.fill((DOCS / PAGE).read_text(), dict.fromkeys(["setup", *tables.TABLES], ""))
+    for page, renderers in SUMMARIES.items():
+        tables.fill((ROOT / page).read_text(), dict.fromkeys(renderers, ""))
+
+
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
@@ -224,7 +250,7 @@ def main() -> None:
             print(f"{step.name:15} {step.minutes:3.0f} loadtest", *step.words(args.quick))
         return
     # A missing marker must not show only after the last step.
-    tables.fill((DOCS / PAGE).read_text(), dict.fromkeys(["setup", *tables.TABLES], ""))
+    check_markers()
     results = (args.results or Path("target/figures-quick" if args.quick else "target/figures")).resolve()
     setup = set_up(args, results)
     paths = {name: results / name / "result.json" for name in plan}
@@ -239,6 +265,7 @@ def main() -> None:
         sys.exit(any(name in missing for name in chosen))
     if not args.quick:
         publish(DOCS, setup, finished, results)
+    publish_summaries(setup, finished, results if args.quick else None)
 
 
 if __name__ == "__main__":

@@ -91,31 +91,72 @@ def above_memory(reports: list[Json]) -> str:
     return table(["", "Per second", "p99, ms", "Longest, ms", "CPU, µs", "Read from disk, KB each", "Write amplification"], lines)
 
 
-def scaling(reports: list[Json]) -> str:
-    rows = reports[0]
-    sizes = [rows[0]["stores"], rows[-1]["stores"]]
+class ScalingRuns:
+    """The rounds of several runs of `run growth`, for the smallest and the largest cluster."""
 
-    def line(title: str, name: str, unit: float = 1) -> list[str]:
-        few, many = (
-            [figure["value"] for row in rows if row["stores"] == size for figure in row["figures"] if figure["name"] == name]
-            for size in sizes
-        )
-        base = statistics.median(few)
-        return [title, spread(few, unit), spread(many, unit), number(statistics.median(many) / base if base else None)]
+    def __init__(self, reports: list[Json]) -> None:
+        self.rows = [row for report in reports for row in report]
+        self.few, self.many = (pick(row["stores"] for row in self.rows) for pick in (min, max))
+
+    def dilations(self, stores: int) -> set[int]:
+        return {row["model"]["dilation"] for row in self.rows if row["stores"] == stores}
+
+    def lowest_dilation(self, stores: int) -> int:
+        return min(self.dilations(stores))
+
+    def values(self, stores: int, dilation: int, name: str) -> list[float]:
+        rows = (row for row in self.rows if (row["stores"], row["model"]["dilation"]) == (stores, dilation))
+        return [figure["value"] for row in rows for figure in row["figures"] if figure["name"] == name]
+
+    def comparisons(self, name: str) -> dict[tuple[int, int], tuple[list[float], list[float]]]:
+        """A figure's rounds on both clusters, by their dilations: first the lowest of each, then each that both have."""
+        same = sorted(self.dilations(self.few) & self.dilations(self.many))
+        pairs = [(self.lowest_dilation(self.few), self.lowest_dilation(self.many)), *zip(same, same)]
+        rounds = {pair: (self.values(self.few, pair[0], name), self.values(self.many, pair[1], name)) for pair in pairs}
+        return {pair: sides for pair, sides in rounds.items() if all(sides)}
+
+    def ratios(self, operation: str) -> list[float]:
+        ratios = (times(*sides) for sides in self.comparisons(f"{operation}s per second").values())
+        return [ratio for ratio in ratios if ratio is not None]
+
+
+def times(few: list[float], many: list[float]) -> float | None:
+    base = statistics.median(few)
+    return statistics.median(many) / base if base else None
+
+
+def scaling(reports: list[Json]) -> str:
+    runs = ScalingRuns(reports)
+
+    def lines(title: str, name: str, unit: float = 1) -> list[list[str]]:
+        return [
+            [title, " and ".join(map(str, dict.fromkeys(dilations))), spread(few, unit), spread(many, unit), number(times(few, many))]
+            for dilations, (few, many) in runs.comparisons(name).items()
+        ]
+
+    def ratio_range(operation: str) -> str:
+        ratios = runs.ratios(operation)
+        return " to ".join(dict.fromkeys(number(pick(ratios, default=None)) for pick in (min, max)))
 
     operations = ["put", "get", "create"]
-    lines = [line(f"{name.capitalize()}s per second, thousands", f"{name}s per second", 1e3) for name in operations]
-    lines.append(line("Events per second of one watch, thousands", "events per second of one watch, under saturating watched puts", 1e3))
-    lines.append(line("Puts per second under that watch, thousands", "saturating watched puts per second", 1e3))
+    body = [line for name in operations for line in lines(f"{name.capitalize()}s per second, thousands", f"{name}s per second", 1e3)]
+    body += lines("Events per second of one watch, thousands", "events per second of one watch, under saturating watched puts", 1e3)
+    body += lines("Puts per second under that watch, thousands", "saturating watched puts per second", 1e3)
     for name in operations:
-        lines += [line(f"CPU of {role} for a {name}, µs", f"µs of {role}' CPU for a {name}") for role in ["stores", "proxies"]]
+        for role in ["stores", "proxies"]:
+            body += lines(f"CPU of {role} for a {name}, µs", f"µs of {role}' CPU for a {name}")[:1]
+    summary = paragraph(
+        f"Depending on the dilation, {runs.many} stores serve {ratio_range('put')} times the puts and {ratio_range('get')} times the gets "
+        f"of {runs.few}."
+    )
     invalid = [
-        f"- A round of {row['measured'][0]['report']['workload']}s on {row['stores']} stores is invalid: {row['model']['invalid']}."
-        for row in rows
+        f"- A round of {row['measured'][0]['report']['workload']}s on {row['stores']} stores with a dilation of "
+        f"{row['model']['dilation']} is invalid: {row['model']['invalid']}."
+        for row in runs.rows
         if row["model"]["invalid"]
     ]
-    titles = ["Stores + proxies", *(f"{size} + {2 * size // 3}" for size in sizes), "Times"]
-    return "\n".join([table(titles, lines), "", *invalid]).strip()
+    titles = ["Stores + proxies", "Dilation", *(f"{size} + {2 * size // 3}" for size in (runs.few, runs.many)), "Times"]
+    return "\n".join([table(titles, body), "", summary, "", *invalid]).strip()
 
 
 def restarts(reports: list[str]) -> str:
@@ -202,26 +243,38 @@ TABLES: dict[str, tuple[Callable[[list[Json]], str], str]] = {
     "stores": (comparison, "stores-.*"),
     "above-memory": (above_memory, "above-memory"),
     "hot-directory": (comparison, "hot-directory"),
-    "scaling": (scaling, "scaling"),
+    "scaling": (scaling, "scaling.*"),
     "lifecycle": (phases, "lifecycle-.*"),
     "restarts": (restarts, "restarts"),
     "overload": (overload, "overload"),
 }
 
 
+def measured_build(setup: Json) -> str:
+    version, _, commit = setup["braid"].partition("+")
+    return f"{version}{commit and f' at commit {commit}'}"
+
+
+def steps_of(finished: dict[str, Json], pattern: str) -> list[Json]:
+    return [step for name, step in finished.items() if re.fullmatch(pattern, name)]
+
+
+def reports_of(finished: dict[str, Json], pattern: str) -> list[Json]:
+    return [step["report"] for step in steps_of(finished, pattern)]
+
+
 def blocks(setup: Json, finished: dict[str, Json]) -> dict[str, str]:
     """The blocks of the finished steps, each with its commands. `finished` has a command and a report for each step's name."""
-    version, _, commit = setup["braid"].partition("+")
     rendered = {
         "setup": paragraph(
-            f"`make figures` measured {version}{commit and f' at commit {commit}'}, built by `{setup['build']}`, beside {setup['etcd']}. "
+            f"`make figures` measured {measured_build(setup)}, built by `{setup['build']}`, beside {setup['etcd']}. "
             f"The client and all servers shared one machine: {setup['machine']}."
         )
     }
     for name, (render, pattern) in TABLES.items():
-        if steps := [step for step_name, step in finished.items() if re.fullmatch(pattern, step_name)]:
+        if steps := steps_of(finished, pattern):
             commands = "\n".join(wrap_command(command) for command in dict.fromkeys(step["command"] for step in steps))
-            rendered[name] = f"```sh\n{commands}\n```\n\n{render([step['report'] for step in steps])}"
+            rendered[name] = f"```sh\n{commands}\n```\n\n{render(reports_of(finished, pattern))}"
     return rendered
 
 
