@@ -7,17 +7,20 @@
 //! A store that joins or leaves changes only the teams around its points. Nothing is stored: each leader forms the teams again.
 //!
 //! In a cluster of any size, a region should also have exactly one replica on the cover (`cover`), so that few stores can lead all regions.
+//! A small cluster of equal stores has one team around each store of the cover instead of the ring's teams, if its stores divide evenly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::{RegionId, StoreId};
 use consistent_hash_ring::{Ring, RingBuilder};
 
+use super::cover::teams_around;
 use super::stores::closeness;
 use super::{RegionMap, RegionView, StoreView, choose_cover};
+use crate::PlannerConfig;
 use crate::hash_ring::spread;
 
-/// Up to this many stores, all are partners.
+/// Up to this many stores, the ring forms no teams.
 pub const FREE_STORES_MAX: usize = 12;
 /// Points of a store with the mean weight. With three replicas, each point brings three teams and four partners.
 const POINTS: f64 = 3.0;
@@ -41,6 +44,8 @@ pub struct Copysets {
     /// Regions from this one on may not have been compared with these teams yet.
     unchecked: Option<RegionId>,
     cover: BTreeSet<StoreId>,
+    /// The teams of a small cluster.
+    around_cover: Vec<Vec<StoreId>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -54,6 +59,17 @@ impl Copysets {
     /// Whether there are teams. Otherwise any stores may share a region.
     pub fn exist(&self) -> bool {
         !self.members.is_empty()
+    }
+
+    /// Whether these are the teams of a small cluster, which only serve gathered leaders.
+    pub fn are_around_cover(&self) -> bool {
+        !self.around_cover.is_empty()
+    }
+
+    /// How many replicas of a region on these stores have to move to bring it into a team of a small cluster; 0 without such teams.
+    pub fn copies_to_team(&self, stores: &[StoreId]) -> i64 {
+        let missing = |team: &Vec<StoreId>| team.iter().filter(|store| !stores.contains(store)).count() as i64;
+        self.around_cover.iter().map(missing).min().unwrap_or(0)
     }
 
     pub fn of(&self, store: StoreId) -> impl Iterator<Item = &Vec<StoreId>> {
@@ -120,21 +136,24 @@ impl Copysets {
         self.strays.remove(&region);
     }
 
-    fn form(members: Vec<CopysetMember>, replicas: usize) -> Self {
+    fn form(members: Vec<CopysetMember>, replicas: usize, around_cover: Vec<Vec<StoreId>>) -> Self {
         let Some(first) = members.first() else { return Self { replicas, ..Self::default() } };
         let any_known = |level: usize| members.iter().find_map(|member| member.location[level]);
         let known: Vec<Option<u64>> = (0..first.location.len()).map(any_known).collect();
         let closeness_min = members.iter().map(|other| closeness(&known, &other.location)).min().unwrap_or(0);
         let mut formed = Self { replicas, closeness_min, unchecked: Some(RegionId::INVALID), ..Self::default() };
-        let circle = circle(&members);
-        for start in 0..circle.len() {
-            let copyset = formed.copyset_at(&circle, start, &members);
+        let mut copysets = around_cover.clone();
+        if copysets.is_empty() {
+            let circle = circle(&members);
+            copysets.extend((0..circle.len()).map(|start| formed.copyset_at(&circle, start, &members)));
+        }
+        for copyset in copysets {
             for id in &copyset {
                 formed.partners.entry(*id).or_default().extend(copyset.iter().filter(|other| *other != id));
                 formed.copysets.entry(*id).or_default().insert(copyset.clone());
             }
         }
-        Self { members, ..formed }
+        Self { members, around_cover, ..formed }
     }
 
     /// The team that begins at a point, ordered by id.
@@ -169,12 +188,19 @@ impl RegionMap {
     }
 
     /// Forms teams of the stores that `takes_part` accepts, unless they would be the same. Compares some more regions with them.
-    pub fn form_copysets(&mut self, replicas: usize, takes_part: impl Fn(&StoreView) -> bool) {
+    pub fn form_copysets(&mut self, config: &PlannerConfig, takes_part: impl Fn(&StoreView) -> bool) {
+        let replicas = config.replicas;
         let stores: Vec<&StoreView> = self.stores().filter(|store| !store.draining && takes_part(store)).collect();
-        let members = if replicas > 1 && stores.len() > FREE_STORES_MAX { members(&stores) } else { Vec::new() };
         let cover = choose_cover(&stores, replicas, None, |_| true);
-        if members != self.copysets.members || replicas != self.copysets.replicas {
-            self.copysets = Copysets::form(members, replicas);
+        let is_large = stores.len() > FREE_STORES_MAX;
+        // Capacity comes first: while load is spread, a small cluster's replicas may go anywhere.
+        let may_gather = replicas > 1 && config.gather_ops > 0 && !self.balance.spreads();
+        let around_cover = if may_gather && !is_large { teams_around(&cover, &stores, replicas) } else { Vec::new() };
+        let has_teams = (replicas > 1 && is_large) || !around_cover.is_empty();
+        let members = if has_teams { members(&stores) } else { Vec::new() };
+        let formed = &self.copysets;
+        if members != formed.members || replicas != formed.replicas || around_cover != formed.around_cover {
+            self.copysets = Copysets::form(members, replicas, around_cover);
         }
         self.copysets.cover = cover;
         if let Some(first) = self.copysets.unchecked {

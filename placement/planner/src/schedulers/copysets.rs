@@ -6,6 +6,7 @@
 //!
 //! While leaders gather, a region without a replica on the cover gets one, under the same conditions. That saves CPU at once, so it
 //! does not wait for other operators. `balance-replicas` then makes room, with regions that have two replicas there.
+//! Into the teams of a small cluster, only those regions move whose leaders gather.
 
 use braid_proto::id::StoreId;
 
@@ -103,7 +104,7 @@ fn into_team(pass: &SchedulerPass) -> SchedulerProposal {
     let (map, copysets) = (pass.map, pass.map.copysets());
     if !copysets.exist() {
         return SchedulerProposal::nothing(format!(
-            "teams are formed with more than {FREE_STORES_MAX} stores and several replicas"
+            "teams are formed with more than {FREE_STORES_MAX} stores, or for gathering leaders on equal stores that divide evenly"
         ));
     }
     if copysets.strays().is_empty() {
@@ -113,21 +114,32 @@ fn into_team(pass: &SchedulerPass) -> SchedulerProposal {
         };
     }
     let outside = format!("regions outside teams: {}", copysets.strays().len());
+    let is_small = copysets.are_around_cover();
+    if is_small && !map.gathering.shapes_copysets {
+        return SchedulerProposal::nothing(format!("{outside}; they move only when leaders gather"));
+    }
     // Teams follow the labels, and would gather on the first stores that have one.
     if let Some(partial) = map.held_label() {
         return SchedulerProposal::stays(format!("{outside}; {partial}"));
     }
-    if map.index().moving.len() >= map.in_service().count().min(pass.config.operators_max).div_ceil(OPERATOR_PARTS) {
+    let moving_max = map.in_service().count().min(pass.config.operators_max).div_ceil(OPERATOR_PARTS);
+    if !is_small && map.index().moving.len() >= moving_max {
         return SchedulerProposal::waits(format!("{outside}; they move a few at a time, after other moves"));
     }
     let price = ImbalanceAllowance::new(pass);
     let strays = around(copysets.strays(), pass.seed()).take(CHECKED_MAX).filter_map(|id| map.region(id));
-    let shifts =
-        strays.filter(|region| !load::owns(map, pass.config, region)).filter_map(|region| nearest(pass, region, price));
+    let should_move = |region: &&RegionView| match is_small {
+        true => gathering::gathers(map, region),
+        false => !load::owns(map, pass.config, region),
+    };
+    let shifts = strays.filter(should_move).filter_map(|region| nearest(pass, region, price));
     let plans = shifts.map(|shift| shift.plan_when_idle(pass, format!("its stores do not form a team ({outside})")));
     match first_ready(plans) {
         Some(Ok(plan)) => SchedulerProposal::one(plan),
         Some(Err(why)) => SchedulerProposal::waits(format!("{outside}; waiting: {why}")),
+        None if is_small => SchedulerProposal::nothing(format!(
+            "{outside}; the leaders of those examined do not gather, or labels, space or balance keep them there"
+        )),
         None => SchedulerProposal::stays(format!(
             "{outside}; those examined are hot, or labels, space or balance keep them there"
         )),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use braid_proto::id::StoreId;
 
 use super::sim::{Counts, Sim, config, labels};
-use crate::{RegionMap, ReportedLoad, SchedulerKind, select_store};
+use crate::{PlannerConfig, RegionMap, ReportedLoad, SchedulerKind, select_store};
 
 const REGION_BYTES: u64 = 16 << 20;
 
@@ -13,7 +13,7 @@ fn formed(stores: u64, zones: u64) -> RegionMap {
     let mut map = RegionMap::new(vec!["zone".to_owned()]);
     (1..=stores).for_each(|id| map.put_store(StoreId(id), labels(&[("zone", (id % zones).to_string())]), 1.0));
     map.weigh();
-    map.form_copysets(3, |_| true);
+    map.form_copysets(&config(), |_| true);
     map
 }
 
@@ -59,7 +59,7 @@ fn check_settled(sim: &Sim) {
 
 #[test]
 fn partners_do_not_grow_with_the_cluster() {
-    assert!(formed(12, 1).copysets().allow(&(1..=12).map(StoreId).collect::<Vec<_>>()));
+    assert!(formed(11, 1).copysets().allow(&(1..=11).map(StoreId).collect::<Vec<_>>()));
     for (stores, zones) in [(24, 1), (100, 1), (1_000, 1), (100, 2), (24, 3), (1_000, 3), (100, 5)] {
         let map = formed(stores, zones);
         let partners: Vec<usize> = map.stores().map(|store| map.copysets().partners(store.id).count()).collect();
@@ -69,6 +69,27 @@ fn partners_do_not_grow_with_the_cluster() {
             assert_eq!(copyset.iter().map(|id| id.0 % zones).collect::<BTreeSet<_>>().len() as u64, zones.min(3));
         }
     }
+}
+
+#[test]
+fn a_small_cluster_has_one_team_for_each_leading_store_if_it_divides_evenly() {
+    let teams = |map: &RegionMap| -> Vec<Vec<u64>> {
+        all_teams(map).into_iter().map(|team| team.into_iter().map(|id| id.0).collect()).collect()
+    };
+    assert_eq!(teams(&formed(6, 1)), [[1, 3, 4], [2, 5, 6]]);
+    assert_eq!(teams(&formed(9, 3)), [[1, 2, 3], [4, 5, 6], [7, 8, 9]]);
+    assert_eq!(teams(&formed(12, 1)).len(), 4);
+    for (stores, zones) in [(3, 1), (7, 1), (6, 2)] {
+        assert!(!formed(stores, zones).copysets().exist(), "{stores} stores in {zones} zones");
+    }
+
+    let mut map = formed(12, 1);
+    map.form_copysets(&PlannerConfig { gather_ops: 0, ..config() }, |_| true);
+    assert!(map.copysets().allow(&(1..=12).map(StoreId).collect::<Vec<_>>()));
+    map.put_store(StoreId(12), labels(&[("zone", "0".to_owned())]), 2.0);
+    map.weigh();
+    map.form_copysets(&config(), |_| true);
+    assert!(!map.copysets().exist());
 }
 
 #[test]
@@ -127,7 +148,7 @@ fn regions_go_from_the_first_stores_straight_into_teams() {
 #[test]
 fn a_replica_goes_to_a_stranger_if_no_partner_has_room() {
     let mut sim = grown(3);
-    sim.planner.map_mut().form_copysets(3, |_| true);
+    sim.planner.map_mut().form_copysets(&config(), |_| true);
     let map = sim.planner.map();
     let region = map.regions().find(|region| map.copysets().allow(&region.voter_stores())).unwrap().clone();
     let staying = &region.voter_stores()[1..];
@@ -141,7 +162,7 @@ fn a_replica_goes_to_a_stranger_if_no_partner_has_room() {
 fn a_store_gets_data_although_its_teams_take_none() {
     let mut sim = grown(3);
     add_store(&mut sim, 37, 3, 1.0);
-    sim.planner.map_mut().form_copysets(3, |_| true);
+    sim.planner.map_mut().form_copysets(&config(), |_| true);
     let partners: Vec<StoreId> = sim.planner.map().copysets().partners(StoreId(37)).collect();
     // Below the reserve, but not short of space.
     partners.iter().for_each(|id| sim.planner.map_mut().set_space(*id, 1 << 40, (1 << 40) / 12));

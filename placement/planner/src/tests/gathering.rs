@@ -145,9 +145,10 @@ impl Cluster {
 }
 
 #[test]
-fn with_three_zones_leaders_gather_in_one_and_no_data_moves() {
+fn with_three_zones_leaders_gather_in_one_even_if_no_data_may_move() {
     for (stores, regions, zone) in [(6, 48, vec![1, 4]), (12, 480, vec![1, 4, 7, 10])] {
         let mut cluster = Cluster::new(1, stores, Some(3), regions);
+        cluster.sim.planner.pause(SchedulerKind::Teams);
         let copies = cluster.sim.counts.copies;
         cluster.run(MODERATE, 40);
         assert_eq!((cluster.leading(), cluster.sim.counts.copies), (zone, copies));
@@ -156,9 +157,26 @@ fn with_three_zones_leaders_gather_in_one_and_no_data_moves() {
 }
 
 #[test]
+fn each_leading_store_gets_fixed_followers_but_only_under_load() {
+    for (stores, zones, regions) in [(6, None, 48), (6, Some(3), 48), (9, Some(3), 90), (12, None, 480)] {
+        let mut cluster = Cluster::new(1, stores, zones, regions);
+        cluster.assert_nothing_moves(LIGHT, 60);
+        assert!(!cluster.sim.planner.map().copysets().strays().is_empty());
+        let copies = cluster.sim.counts.copies;
+        cluster.run(MODERATE, 60 + regions as u64);
+        let map = cluster.sim.planner.map();
+        assert_eq!((map.copysets().strays().len(), cluster.leading().len()), (0, stores as usize / 3));
+        assert!(cluster.sim.counts.copies - copies <= 3 * regions / 2, "{stores} stores: {:?}", cluster.sim.counts);
+        cluster.assert_data_balanced();
+        cluster.assert_nothing_moves(MODERATE, 30);
+    }
+}
+
+#[test]
 fn without_zones_replicas_move_until_a_third_of_the_stores_can_lead_and_data_stays_balanced() {
+    // These stores do not divide into teams.
     for (seed, stores, regions, seconds) in
-        [(1, 4, 24, 30), (2, 6, 48, 60), (3, 6, 48, 60), (4, 7, 70, 90), (5, 12, 480, 300)]
+        [(1, 4, 24, 30), (2, 5, 48, 60), (3, 8, 48, 60), (4, 7, 70, 90), (5, 11, 480, 300)]
     {
         let mut cluster = Cluster::new(seed, stores, None, regions);
         let copies = cluster.sim.counts.copies;
@@ -360,8 +378,8 @@ fn a_restart_of_a_leading_store_moves_no_data_and_no_other_leaders() {
 #[test]
 fn leader_zones_and_evictions_choose_where_leaders_gather_and_move_no_data() {
     let mut cluster = Cluster::new(1, 6, Some(3), 48);
+    cluster.run(MODERATE, 60);
     let copies = cluster.sim.counts.copies;
-    cluster.run(MODERATE, 30);
     cluster.configure(|config| config.leader_zones = vec!["z1".to_owned(), "z2".to_owned()]);
     cluster.run(MODERATE, 20);
     assert_eq!(cluster.leading(), [2, 5]);
