@@ -1,8 +1,8 @@
 //! etcd's Maintenance service, as far as it applies to braid.
 //!
-//! Status describes this endpoint, and placement's raft group in place of etcd's only one. A proxy without a store reports the size of all
-//! stores. Defragment only waits for room (`defragment`). MoveLeader moves the leadership of the placement group. Hash is the hash of all
-//! keys at the newest revision.
+//! Status describes this endpoint, and placement's raft group in place of etcd's only one. Its size and quota are those of the cluster: one
+//! replica of all data, and the size to which that can grow. Defragment only waits for room (`defragment`). MoveLeader moves the leadership of
+//! the placement group. Hash is the hash of all keys at the newest revision.
 
 use std::sync::Arc;
 
@@ -114,12 +114,14 @@ impl Maintenance for MaintenanceService {
         let leader = status.leader();
         let mut errors = if leader == 0 { vec![error::NO_LEADER.message.to_owned()] } else { Vec::new() };
         errors.extend(alarms::raised(&status, self.context.config.member_id).iter().map(alarms::text));
-        let (bytes, capacity) = match &self.context.config.database {
-            Some(read_database) => {
+        let (bytes, capacity) = match (status.data, &self.context.config.database) {
+            (Some(data), _) => (data.used_bytes, data.capacity_bytes),
+            // Placement does not know the room yet, or its leader runs 0.6.0 (`Gate::Since0_7`).
+            (None, Some(read_database)) => {
                 let database = read_database();
                 (database.bytes, database.capacity_bytes)
             }
-            None => (status.stores.used_bytes, status.stores.capacity_bytes),
+            (None, None) => (status.stores.used_bytes, status.stores.capacity_bytes),
         };
         let number = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         // Tools expect every write to raise it, but writes are not in placement's log.
