@@ -2,7 +2,7 @@
 //!
 //! A connection's streams and watches may take four fifths of the free memory above the [reserve](connections::reserved_bytes). So
 //! connections that leak them leave something to each other, and leave the reserve to new connections. Only a connection's first few streams
-//! and watches may use the reserve. A connection's other calls are limited by their number.
+//! and watches may use the reserve, unless connections take most of the memory. A connection's other calls are limited by their number.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -197,7 +197,7 @@ impl ClientInFlight {
     fn begin_idle(self: &Arc<Self>, kind: Overhead, bytes: usize, user: Option<&str>) -> Result<ClientPermit, Status> {
         let (own, limit) = (self.idle_bytes.load(Ordering::Relaxed), self.budget.limit());
         let left = self.budget.idle_room().saturating_sub(connections::reserved_bytes(&self.budget) + bytes);
-        let is_within_share = own + bytes <= left.saturating_mul(SHARE_FACTOR).max(SHARE_BYTES_MIN).min(limit);
+        let is_within_share = own + bytes <= left.saturating_mul(SHARE_FACTOR).max(self.share_min()).min(limit);
         if !is_within_share && own > limit / LEAK_SHARE {
             return Err(self.reject_leak(own, user));
         }
@@ -205,6 +205,15 @@ impl ClientInFlight {
         let charge = charge.ok_or_else(|| too_many(ClientBound::Resting))?;
         self.idle_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(ClientPermit { client: Arc::clone(self), is_idle: true, charge })
+    }
+
+    /// The share that may reach into the reserve. Connections alone can take all memory above the reserve. Then only a leak is kept out of
+    /// it, or a host that leaks connections would stop the watches of all other clients.
+    fn share_min(&self) -> usize {
+        match self.budget.overhead(Overhead::Connection) > self.budget.idle_bytes_max() / 2 {
+            true => SHARE_BYTES_MIN.max(self.budget.limit() / LEAK_SHARE),
+            false => SHARE_BYTES_MIN,
+        }
     }
 
     fn reject_call(&self) -> Status {
@@ -293,6 +302,23 @@ mod tests {
             permits.push(new.begin_call(|| false).expect("its first call"));
         }
         assert!(budget.try_take(8 << 20).is_some(), "requests have memory too");
+    }
+
+    #[tokio::test]
+    async fn a_host_that_leaks_connections_leaves_open_ones_room_for_watches() {
+        let budget = MemoryBudget::new(64 << 20);
+        let limit = connections::ConnectionLimit::new(budget.clone());
+        let origin = connections::ConnectionOrigin { from: "10.0.0.1:1", has_tls: false, is_local: false };
+        let mut leaked = Vec::new();
+        while let Some(permit) = limit.admit(origin, Instant::now).await {
+            leaked.push(permit);
+        }
+        assert!(leaked.len() > 2_000 && budget.idle_room() < connections::reserved_bytes(&budget));
+        let open = client(&budget);
+        let watches: Vec<_> = std::iter::from_fn(|| open.begin_watch(0, None)).collect();
+        assert_eq!(watches.len(), budget.limit() / LEAK_SHARE / WATCH_BYTES);
+        let other_host = connections::ConnectionOrigin { from: "10.0.0.2:1", ..origin };
+        assert!(limit.admit(other_host, Instant::now).await.is_some());
     }
 
     #[test]

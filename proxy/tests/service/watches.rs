@@ -139,7 +139,7 @@ async fn a_connection_that_leaks_streams_leaves_the_reserve_and_a_fifth_of_the_r
         Client::new(admitted.clone()).put("k", "1").await.expect("served");
     }
     let free = reserved_bytes(&cluster.budget) + 80 * STREAM_BYTES;
-    let _others = cluster.budget.take_overhead_anyway(Overhead::Connection, cluster.budget.idle_room() - free);
+    let _others = cluster.budget.take_overhead_anyway(Overhead::Watch, cluster.budget.idle_room() - free);
     let (mut leaking, mut leaked) = (WatchClient::new(channel), Vec::new());
     while let Ok(stream) = leaking.watch(tokio_stream::pending::<WatchRequest>()).await {
         leaked.push(stream);
