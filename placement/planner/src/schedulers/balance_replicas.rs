@@ -252,7 +252,7 @@ pub(crate) fn differ(what: &str, more: &StoreView, less: &StoreView, apart: f64,
 fn movable<'a>(pass: &SchedulerPass<'a>, source: &'a StoreView) -> impl Iterator<Item = &'a RegionView> {
     let pass = *pass;
     let regions = around(&source.replicas, pass.seed()).filter_map(move |id| pass.map.region(id));
-    regions.filter(move |region| is_movable(&pass, region)).take(CHECKED_MAX)
+    regions.filter(move |region| is_movable(&pass, region) && !region.has_only_history()).take(CHECKED_MAX)
 }
 
 /// Whether a region is free, needs no repair, and is not placed by its work.

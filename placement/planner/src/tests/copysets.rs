@@ -136,6 +136,22 @@ fn teams_follow_stores_that_join_fail_and_are_drained() {
 }
 
 #[test]
+fn history_without_keys_is_not_copied_into_the_teams_of_a_new_store() {
+    let mut sim = grown(1);
+    sim.run_to_rest(2_000);
+    for id in Vec::from_iter(sim.regions.keys().copied()) {
+        sim.change(id, |reported| reported.keys = 0);
+    }
+    add_store(&mut sim, 37, 1, 1.0);
+    for _ in 0..20 {
+        sim.tick();
+        let proposal = sim.planner.propose(SchedulerKind::Replicas, sim.now_ms);
+        assert!(proposal.plans.is_empty(), "{proposal:?}");
+    }
+    assert!(sim.planner.map().copysets().partners(StoreId(37)).next().is_some(), "the new store is in a team");
+}
+
+#[test]
 fn regions_go_from_the_first_stores_straight_into_teams() {
     let mut sim = Sim::new(config(), 5);
     sim.add_stores(1..=24);
