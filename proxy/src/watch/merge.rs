@@ -704,8 +704,8 @@ impl EventMerger {
         self.remove_if_empty(name);
         for mut member in members {
             member.next = member.next.max(delivered + 1);
-            let waits = waits.iter().filter(|(id, _)| *id == member.id).map(|(_, revision)| *revision).collect();
-            self.settle_in(shared, member, waits);
+            let own = waits.range((member.id, i64::MIN)..=(member.id, i64::MAX));
+            self.settle_in(shared, member, own.map(|(_, revision)| *revision).collect());
         }
     }
 

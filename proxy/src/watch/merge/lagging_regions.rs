@@ -94,7 +94,9 @@ impl EventMerger {
         let later: Vec<GroupSubscriber> = group.members.extract_if(.., is_later).collect();
         let Some(after) = later.iter().map(|member| member.next - 1).min() else { return };
         let key = (group.range.clone(), group.prev_kv);
-        let private = self.create_group(key, after, Some(after));
+        // Members that still have history to read must not form the shared group, in which new subscriptions would wait for them.
+        let target = if group.private { group.target.max(after) } else { after };
+        let private = self.create_group(key, after, Some(target));
         self.catching_up.insert(private);
         for member in later {
             let waits = self.take_waits(name, member.id);

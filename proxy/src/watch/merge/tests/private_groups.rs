@@ -86,4 +86,7 @@ fn member_that_starts_after_a_large_delete_leaves_the_private_group() {
     assert!(script.places().is_empty(), "the group advances");
     script.merge.check(NEWEST);
     join(&mut script, 500);
+    // A new watch waits for the history of neither.
+    resume_from(&mut script, 3, NEWEST + 1, 9);
+    join(&mut script, NEWEST);
 }
