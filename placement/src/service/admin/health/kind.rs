@@ -28,21 +28,22 @@ macro_rules! kinds {
 kinds! {
     /// [5 % of calls fail](../operations/slow.md#failing-requests). Other findings may show why.
     CallsFail = "calls_fail",
-    /// 5 % are rejected for client errors, such as an expired token or an exceeded quota. Fix the named client.
+    /// 5 % of calls are rejected for client errors, such as an expired token or an exceeded quota. Fix the named client.
     CallsRefused = "calls_refused",
     /// Heartbeats from or to a new leader are pending. An error while the listed keys may lack a quorum. Retry in a few seconds.
     NotKnownYet = "not_known_yet",
     /// A new cluster awaits its initial stores.
     NotStarted = "not_started",
-    /// Start the named members, or [recover](../operations/recover.md) from those listed as having data. Other checks require a leader.
+    /// The placement group has no leader. Start the named members, or [recover](../operations/recover.md) from those listed as having
+    /// data. Other checks require a leader.
     NoPlacementLeader = "no_placement_leader",
     /// No revisions are assigned. `a client has seen ...` indicates [stale or empty placement data](../operations/files.md): stop all
     /// members and restore their latest data directories.
     SequencerStopped = "sequencer_stopped",
-    /// Raised by [a migration](../operations/migration.md) to fence this cluster, or manually (clear it with `etcdctl alarm disarm`).
-    /// Nothing is damaged or full.
+    /// An alarm was raised by [a migration](../operations/migration.md) to fence this cluster, or manually (then clear it with
+    /// `etcdctl alarm disarm`). Nothing is damaged or full.
     Alarm = "alarm",
-    /// Restart the server. The text gives impact and cause. A warning for the first minute, if service is unaffected.
+    /// A server does not respond: restart it. The text gives impact and cause. A warning for the first minute, if service is unaffected.
     MemberDown = "member_down",
     /// A placement member is not a voter yet, or lags far behind.
     MemberBehind = "member_behind",
@@ -70,7 +71,7 @@ kinds! {
     StoreName = "store_name",
     /// Fewer stores than the replication factor: add stores.
     TooFewStores = "too_few_stores",
-    /// Check the named resource. The store's [leaders are evicted](../operations/stores.md#slow-stores) meanwhile.
+    /// A store is slow: check the named resource. Its [leaders are evicted](../operations/stores.md#slow-stores) meanwhile.
     StoreSlow = "store_slow",
     /// A store has lagged for a minute, cannot receive a raft snapshot, or applies writes 5 s late. Check its disk, network, CPU and
     /// [memory](../operations/sizing.md).
@@ -78,22 +79,25 @@ kinds! {
     /// Network partition between a process and a running store, or a store whose new connections fail. Check firewalls, peer certificates,
     /// and that the store listens on its advertised address.
     LinkBroken = "link_broken",
-    /// Start the named stores. After a minute, the text suggests [unsafe recovery](../operations/recover.md) as a last resort.
+    /// Regions have lost their quorum, so their keys are unavailable. Start the named stores. After a minute, the text suggests
+    /// [unsafe recovery](../operations/recover.md) as a last resort.
     NoQuorum = "no_quorum",
-    /// An election takes seconds.
+    /// Regions have no known leader. They elect one within seconds if a majority of their stores is up.
     NoRegionLeader = "no_region_leader",
-    /// Check the store logs. An overloaded machine or network may need a longer `--election-timeout`.
+    /// The leaders of regions change every few seconds. Check the store logs. An overloaded machine or network may need a longer
+    /// `--election-timeout`.
     LeadersUnstable = "leaders_unstable",
-    /// Restore regions without a quorum or leader, then restart the named stores one at a time.
+    /// A stuck merge blocks reads and writes of its regions. Restore regions without a quorum or leader, then restart the named stores
+    /// one at a time.
     MergeStuck = "merge_stuck",
-    /// One more failure may cause quorum loss: see the store findings.
+    /// Regions have unresponsive replicas, so one more failure may cause quorum loss: see the store findings.
     ReplicasSilent = "replicas_silent",
     /// Regions are under- or over-replicated: [check the schedulers](../operations/health.md#why-nothing-is-moving). Or the [replication
     /// factor](../operations/sizing.md#replication-factor) cannot rise: add the stores or space that it names.
     ReplicaCount = "replica_count",
-    /// See [inconsistent replicas](../operations/consistency.md#when-replicas-differ).
+    /// The replicas of a region have different data: see [inconsistent replicas](../operations/consistency.md#when-replicas-differ).
     ReplicasDiffer = "replicas_differ",
-    /// See [disk failures](../operations/damage.md).
+    /// A store has found damaged data on its disk: see [disk failures](../operations/damage.md).
     StoreDamaged = "store_damaged",
     /// A [recovery](../operations/recover.md) excluded newer writes, which are kept for a week.
     CopiesSetAside = "copies_set_aside",
@@ -174,7 +178,7 @@ kinds! {
     /// [`braid backup`](../operations/backup.md#create-backups) is failing or stopped: see its log. A first backup may still be running.
     /// Lasts until a backup succeeds, or `braid backup forget`.
     BackupLate = "backup_late",
-    /// `braid admin scheduler resume NAME`.
+    /// The named schedulers are paused. `braid admin scheduler resume NAME` resumes one.
     SchedulersPaused = "schedulers_paused",
     /// A [drain](../operations/stores.md#drain-a-store) is blocked (keep the store running, or cancel it with `--stop`), or has finished
     /// and left the store empty.
