@@ -106,9 +106,8 @@ async fn delete_up_to(kv: &RetryingKv, args: &DeleteArgs, end: Bytes, total: u64
         limit = page.next_limit();
         for batch in page.batches {
             sleep_until(due).await;
-            let request = DeleteRangeRequest { key: start, range_end: batch.end.clone(), prev_kv: false };
             // If the response to a delete was lost, its repetition finds no keys.
-            *deleted += kv.delete(request).await?.max(batch.keys);
+            *deleted += kv.delete(batch.request()).await?.max(batch.keys);
             bar.set_position(*deleted);
             // Time that was lost is not made up in a burst.
             due = Instant::now().max(due + Duration::from_secs(batch.keys) / args.rate);

@@ -1,5 +1,6 @@
 //! Divides the keys that `braid admin delete` reads into ranges that a region deletes in one raft entry. Pure.
 
+use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
 use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
 
@@ -13,9 +14,10 @@ const PAGE_KEYS_MAX: u64 = 10_000;
 /// The size of keys and values that a page aims at.
 const PAGE_BYTES: usize = 16 << 20;
 
-/// Keys that one request deletes. Its range starts where that of the previous batch ends.
+/// Keys that one request deletes.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DeleteBatch {
+    first: Bytes,
     /// Exclusive.
     pub end: Bytes,
     pub keys: u64,
@@ -32,6 +34,14 @@ pub struct KeyPage {
     bytes: usize,
 }
 
+impl DeleteBatch {
+    /// A single key is named only once, because it may take most of the server's limit for a request.
+    pub fn request(&self) -> DeleteRangeRequest {
+        let range_end = if self.keys == 1 { Bytes::new() } else { self.end.clone() };
+        DeleteRangeRequest { key: self.first.clone(), range_end, prev_kv: false }
+    }
+}
+
 impl KeyPage {
     pub fn new(rate: u32) -> Self {
         Self { batches: Vec::new(), rate: rate.into(), keys: 0, bytes: 0 }
@@ -43,9 +53,9 @@ impl KeyPage {
         (self.keys, self.bytes) = (self.keys + 1, self.bytes + bytes);
         match self.batches.last_mut() {
             Some(last) if last.keys < BATCH_KEYS_MAX.min(self.rate) && last.bytes + bytes <= BATCH_BYTES_MAX => {
-                *last = DeleteBatch { end, keys: last.keys + 1, bytes: last.bytes + bytes };
+                (last.end, last.keys, last.bytes) = (end, last.keys + 1, last.bytes + bytes);
             }
-            _ => self.batches.push(DeleteBatch { end, keys: 1, bytes }),
+            _ => self.batches.push(DeleteBatch { first: Bytes::copy_from_slice(&kv.key), end, keys: 1, bytes }),
         }
     }
 
@@ -93,6 +103,17 @@ mod tests {
         assert_eq!((batch_keys(&small), &small.batches[0].end[..]), (vec![250, 250, 100], &b"0249\0"[..]));
         assert_eq!(batch_keys(&page(2, &[10; 5])), [2, 2, 1]);
         assert_eq!(batch_keys(&page(20_000, &[10, 10, 1 << 20, 300 << 10, 10, 300 << 10])), [2, 1, 2, 1]);
+    }
+
+    #[test]
+    fn a_request_names_at_most_one_long_key() {
+        let mut page = KeyPage::new(20_000);
+        for (letter, length) in [(b'a', 1), (b'b', 1), (b'c', 900_000), (b'd', 900_000), (b'e', 1)] {
+            page.push(&KeyValue { key: vec![letter; length].into(), ..KeyValue::default() });
+        }
+        let requests = page.batches.iter().map(DeleteBatch::request);
+        let ranges: Vec<_> = requests.map(|one| (one.key[0], one.key.len(), one.range_end.len())).collect();
+        assert_eq!(ranges, [(b'a', 1, 2), (b'c', 900_000, 0), (b'd', 900_000, 0), (b'e', 1, 0)]);
     }
 
     #[test]
