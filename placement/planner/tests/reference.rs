@@ -2,6 +2,7 @@
 
 use braid_planner::SchedulerSettings;
 use braid_planner::settings::TABLE;
+use braid_proto::byte_size;
 use braid_scripts::reference::{check, escape, sentence};
 
 const INTRODUCTION: &str = "\
@@ -27,6 +28,8 @@ fn the_reference_has_every_cluster_setting() {
         let mut about = sentence(&escape(&setting.about()));
         about[..1].make_ascii_uppercase();
         let value = setting.value(&defaults);
+        let bytes = value.parse::<u64>().ok().filter(|_| setting.name.contains("bytes"));
+        let value = bytes.and_then(byte_size::whole).unwrap_or(value);
         let default = if value.is_empty() { "empty".to_owned() } else { format!("`{value}`") };
         page += &format!("\n## `{}`\n\n{about} Default: {default}.\n", setting.name);
     }
