@@ -41,7 +41,7 @@ pub struct SecurityArgs {
     #[arg(long, value_name = "FILE", global = true)]
     pub cert: Option<PathBuf>,
 
-    /// Key for --cert; must precede the subcommand, because some subcommands have their own --key
+    /// Key for --cert; if the command has subcommands, it must precede them, because some have their own --key
     #[arg(long = "key", value_name = "FILE")]
     pub cert_key: Option<PathBuf>,
 
