@@ -48,6 +48,12 @@ pub fn of(map: &RegionMap, config: &PlannerConfig, stats: impl Fn(StoreId) -> Op
     let stays = |store: &StoreView| {
         !config.is_drained(store) && !config.spares(store) && !config.should_replace_store(store, now_ms)
     };
+    // A store that was down when this leader began may be the one that limits the room.
+    let is_unheard = |store: &&StoreView| stays(store) && !store.replicas.is_empty() && stats(store.id).is_none();
+    if let Some(store) = map.stores().find(is_unheard) {
+        let unknown = format!("{} has not reported its space to this placement leader", store.title());
+        return Room { unknown, ..Room::default() };
+    }
     let spaces = map.stores().filter_map(|store| {
         let stats = stats(store.id).filter(|stats| stats.capacity_bytes > 0)?;
         let forecast = store.trend.forecast(stats.available_bytes).filter(|_| store.is_in_service());

@@ -1,3 +1,4 @@
+use braid_proto::id::RegionId;
 use braid_scripts::rng::TestRng;
 
 use super::*;
@@ -90,6 +91,19 @@ fn forecast_is_that_of_the_limiting_stores() {
     let halves = [("", 100, 200, 0.5); 2];
     let room = room_with(&halves, 1, |stores| stores.iter_mut().for_each(|store| store.bytes_per_hour = Some(100)));
     assert_eq!((room.available_bytes, room.full_in_seconds), (400, Some(7_200)));
+}
+
+#[test]
+fn room_is_unknown_without_the_space_of_a_store_that_keeps_its_replicas() {
+    let (mut map, silent) = (RegionMap::new(Vec::new()), StoreId(3));
+    for id in (1..=3).map(StoreId) {
+        map.store_mut(id).replicas.insert(RegionId(1));
+    }
+    let stats = |id: StoreId| (id != silent).then(|| StoreStats { capacity_bytes: 100, ..StoreStats::default() });
+    let names_it = |map: &RegionMap| of(map, &PlannerConfig::default(), stats, 0).unknown.contains("s3");
+    assert!(names_it(&map));
+    map.store_mut(silent).draining = true;
+    assert!(!names_it(&map));
 }
 
 #[test]
