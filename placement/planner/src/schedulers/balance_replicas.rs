@@ -54,17 +54,21 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     if apart <= tolerated {
         return SchedulerProposal::nothing(differ);
     }
-    let singly = || {
+    let singly = |among_partners: bool| {
         first_ready(sources(&stores, tolerated).flat_map(|(source, targets)| {
             let regions: Vec<&RegionView> = movable(pass, source).collect();
-            targets.into_iter().filter_map(move |target| plan(pass, &regions, source, target))
+            let is_partner = move |target: &StoreView| map.copysets().partners(source.id).any(|id| id == target.id);
+            let targets = targets.into_iter().filter(move |target| is_partner(target) == among_partners);
+            targets.filter_map(move |target| plan(pass, &regions, source, target))
         }))
     };
     let between_teams = || between_copysets::plan(pass, &stores, tolerated);
+    // Partners differ by regions outside teams. Those join a team only while leaders gather, so until then they have to be balanced.
+    let within_team = || if map.gathering.shapes_copysets { None } else { singly(true) };
     let found = match map.copysets() {
-        teams if teams.are_around_cover() => singly().or_else(between_teams),
+        teams if teams.are_around_cover() => singly(false).or_else(between_teams).or_else(within_team),
         teams if teams.exist() => between_teams(),
-        _ => singly(),
+        _ => singly(false),
     };
     match found.or_else(|| temporary_obstacle(pass, &stores, tolerated).map(Err)) {
         Some(Ok(plan)) => SchedulerProposal::one(plan),
@@ -108,9 +112,6 @@ fn plan<'a>(
     let passes_leader = lacks_leaders && source.leader_score() > mean && !map.gathering.is_on();
     let leads = |region: &RegionView| region.leader_store() == source.id;
     let teams = map.copysets();
-    if teams.partners(source.id).any(|partner| partner == target.id) {
-        return None;
-    }
     let saved_copies = |region: &RegionView| {
         teams.copies_to_team(&region.voter_stores()) - teams.copies_to_team(&region.voters_after(source.id, target.id))
     };

@@ -173,6 +173,25 @@ fn each_leading_store_gets_fixed_followers_but_only_under_load() {
 }
 
 #[test]
+fn two_stores_of_one_team_are_balanced_without_load() {
+    let mut sim = Sim::new(PlannerConfig::default(), 1);
+    sim.add_stores(1..=6);
+    sim.add_regions(24, |_, number| {
+        let stores = match number {
+            0 => vec![1, 3, 5],
+            1 => vec![2, 4, 5],
+            2..=12 => vec![1, 3, 4],
+            _ => vec![2, 5, 6],
+        };
+        (stores, REGION_BYTES, ReportedLoad::default())
+    });
+    sim.run_to_rest(2_000);
+    let map = sim.planner.map();
+    assert!(map.copysets().are_around_cover());
+    assert_eq!(map.stores().map(|store| store.replicas.len()).collect::<Vec<_>>(), [12; 6]);
+}
+
+#[test]
 fn without_zones_replicas_move_until_a_third_of_the_stores_can_lead_and_data_stays_balanced() {
     // These stores do not divide into teams.
     for (seed, stores, regions, seconds) in
