@@ -1,10 +1,8 @@
 //! The directory or bucket with the backups, behind one interface. Files appear as a whole or not at all.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::env;
-use std::ffi::OsString;
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -12,58 +10,31 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use braid_archive::ArchiveReadError;
+use anyhow::{Context as _, Result, bail};
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::{BackupName, cluster_of};
 use braid_world::{durable, world};
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt as _};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
-use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{
-    BackoffConfig, ClientConfigKey, GetOptions, GetResult, GetResultPayload, ObjectMeta, ObjectStore,
-    ObjectStoreExt as _, PutPayload, RetryConfig,
-};
-use tokio::runtime::Handle;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
-use super::customer_key::CustomerKey;
+use self::bucket::{Bucket, RETRY_TIMEOUT, bucket_of};
+use self::reader::{CHUNK, receive, respond_within};
+pub use self::reader::{ObjectReader, is_timeout};
 use super::file_writer::{BackupFileWriter, clear, explain_sync, settle_name};
 use super::upload::{AbortingUploads, Upload};
 use super::{https, note};
 use crate::simulated;
 
-/// Bytes per read or write.
-const CHUNK: u64 = 1 << 20;
-/// Reads of one file that are in flight, so that the latency of a bucket does not limit its rate.
-const READS_AHEAD: usize = 4;
+mod bucket;
+mod reader;
+
 /// Prefix of a bucket's URL.
 pub const S3: &str = "s3://";
-/// Credentials come from the variables of one of these lines. Roles of the machine are not queried, because that takes minutes on machines
-/// without any.
-const CREDENTIALS: &[&[&str]] = &[
-    &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
-    &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
-    &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
-    &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
-];
-/// The variable that names credentials in a file of the AWS command line, which can have many forms.
-const PROFILE: &str = "AWS_PROFILE";
-/// Variables with the address of the bucket's server, the most specific first.
-const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-/// Time limit for a request to a bucket, including the upload of a large part over a slow line. [`TIMEOUT`] in the environment replaces it.
-const REQUEST: &str = "180s";
-const TIMEOUT: &str = "AWS_TIMEOUT";
-/// Requests to a bucket are repeated for this long. Must be less than five minutes, because they are signed only once.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(240);
-/// Pauses before repetitions grow by this factor, from the first to the longest.
-const PAUSES: BackoffConfig =
-    BackoffConfig { init_backoff: Duration::from_millis(500), max_backoff: Duration::from_secs(15), base: 3.0 };
 /// After this time without any response to a listing, the user is told about the wait.
 const NOTICE_AFTER: Duration = Duration::from_secs(10);
 /// Seconds by which the clocks of runs that write to one bucket may differ. S3 rejects requests from a clock that is further off.
@@ -81,14 +52,6 @@ pub struct Destination {
     given_up: AbortingUploads,
     /// How long a read or a listing waits for each response, including the retries of a bucket. `None`: until those end.
     read_timeout: Option<Duration>,
-}
-
-/// A whole bucket.
-#[derive(Clone)]
-struct Bucket {
-    store: AmazonS3,
-    /// What the names of all files begin with that belong to the place.
-    prefix: String,
 }
 
 /// The files of one backup, with their sizes.
@@ -448,11 +411,8 @@ impl Destination {
 
     /// Returns a reader for a large file, for threads that may block.
     pub fn read(&self, backup: BackupName, name: &str, bytes: u64) -> ObjectReader {
-        let from = Some((Arc::clone(&self.store), path(backup, name)));
         let timeout = self.read_timeout.filter(|_| self.bucket.is_some());
-        let mut object = ObjectReader { from, bytes, timeout, ..ObjectReader::of(Bytes::new()) };
-        (0..READS_AHEAD).for_each(|_| object.fetch());
-        object
+        ObjectReader::start(Arc::clone(&self.store), path(backup, name), bytes, timeout)
     }
 
     /// Whether `manifest` is the current one of `backup`.
@@ -598,379 +558,5 @@ fn path_beside(cluster: u64, name: &str) -> Path {
     Path::from(format!("{cluster:016x}/{name}"))
 }
 
-async fn respond_within<T>(limit: Option<Duration>, request: impl Future<Output = T>) -> io::Result<T> {
-    let Some(limit) = limit else { return Ok(request.await) };
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no valid response within {limit:?}"));
-    timeout(limit, request).await.map_err(late)
-}
-
-/// The content of `file`. The limit applies to each piece from a bucket, so that a slow link is no failure.
-async fn receive(file: GetResult, limit: Option<Duration>) -> io::Result<object_store::Result<Bytes>> {
-    if limit.is_none() || !matches!(file.payload, GetResultPayload::Stream(_)) {
-        return respond_within(limit, file.bytes()).await;
-    }
-    let (mut pieces, mut bytes) = (file.into_stream(), Vec::new());
-    loop {
-        match respond_within(limit, pieces.try_next()).await? {
-            Ok(Some(piece)) => bytes.extend_from_slice(&piece),
-            ended => return Ok(ended.map(|_| bytes.into())),
-        }
-    }
-}
-
-/// Whether the limit of [`Destination::with_read_timeout`] has caused `error`.
-pub fn is_timeout(error: &anyhow::Error) -> bool {
-    let mut causes = error.chain().filter_map(|cause| match cause.downcast_ref() {
-        Some(ArchiveReadError::Io(cause)) => Some(cause),
-        _ => cause.downcast_ref::<io::Error>(),
-    });
-    causes.any(|cause| cause.kind() == io::ErrorKind::TimedOut)
-}
-
-fn bucket_of(bucket: &str) -> Result<AmazonS3> {
-    let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
-    bucket_with(bucket, env::vars_os().filter_map(text))
-}
-
-fn bucket_with(bucket: &str, environment: impl Iterator<Item = (String, String)>) -> Result<AmazonS3> {
-    // A secret that was made from a file ends with a line feed. The library panics if a header has one.
-    let variables = environment.filter(|(name, _)| name.starts_with("AWS_"));
-    let variables: BTreeMap<_, _> = variables.map(|(name, value)| (name, value.trim().to_owned())).collect();
-    must_have_credentials(|name| variables.contains_key(name))?;
-    let mut builder = AmazonS3Builder::new();
-    for (name, value) in &variables {
-        let Ok(key) = name.to_ascii_lowercase().parse() else { continue };
-        ensure!(!value.contains(char::is_control), "{name} contains a line break or another invisible character");
-        builder = builder.with_config(key, value);
-    }
-    builder = with_retries(builder).with_bucket_name(bucket);
-    if let Some(timeout) = variables.get(TIMEOUT) {
-        builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), timeout);
-    }
-    if let Some(endpoint) = ENDPOINTS.into_iter().find_map(|name| variables.get(name)) {
-        // An explicit http:// is respected.
-        builder = builder.with_allow_http(endpoint.starts_with("http://")).with_endpoint(endpoint);
-    }
-    Ok(connect(builder)?)
-}
-
-/// Dials nothing yet.
-fn connect(bucket: AmazonS3Builder) -> object_store::Result<AmazonS3> {
-    let key = CustomerKey::default();
-    // Not every bucket has `DeleteObjects`, and it reports a rejected delete with the status 200.
-    let bucket = bucket.with_disable_bulk_delete(true);
-    let bucket = bucket.with_http_connector(https::Connector(key.clone())).build()?;
-    key.sign_with(Arc::clone(bucket.credentials()));
-    Ok(bucket)
-}
-
-/// Fails unless the variables of one kind of credentials are all set.
-fn must_have_credentials(is_set: impl Fn(&str) -> bool) -> Result<()> {
-    if CREDENTIALS.iter().any(|names| names.iter().all(|name| is_set(name))) {
-        return Ok(());
-    }
-    if is_set(PROFILE) {
-        bail!(
-            "{PROFILE} is not read: first set the variables for this profile with eval \"$(aws configure \
-             export-credentials --format env)\", and AWS_REGION"
-        );
-    }
-    let begun = CREDENTIALS.iter().find(|names| names.iter().any(|name| is_set(name)));
-    let missing: Vec<&str> = begun.unwrap_or(&CREDENTIALS[0]).iter().copied().filter(|name| !is_set(name)).collect();
-    bail!("the environment has no credentials for the bucket: set {}", missing.join(" and "));
-}
-
-/// Sets what a bucket needs that is slow, fails for some minutes, or has Object Lock, which requires checksums.
-fn with_retries(bucket: AmazonS3Builder) -> AmazonS3Builder {
-    bucket
-        .with_retry(RetryConfig { backoff: PAUSES, max_retries: usize::MAX, retry_timeout: RETRY_TIMEOUT })
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST)
-        .with_checksum_algorithm(Checksum::SHA256)
-}
-
-impl Bucket {
-    /// Directories whose names begin with a digit of a cluster's id. The library rejects a whole list if it rejects one name in it, so the
-    /// others are not listed.
-    async fn cluster_dirs(&self) -> object_store::Result<Vec<Path>> {
-        let mut folders = Vec::new();
-        for digit in "0123456789abcdefABCDEF".chars() {
-            let begin = format!("{}{digit}", self.prefix);
-            let mut options = PaginatedListOptions { delimiter: Some("/".into()), ..PaginatedListOptions::default() };
-            loop {
-                let page = self.store.list_paginated(Some(begin.as_str()), options.clone()).await?;
-                folders.extend(page.result.common_prefixes.iter().filter_map(Path::filename).map(Path::from));
-                if page.page_token.is_none() {
-                    break;
-                }
-                options.page_token = page.page_token;
-            }
-        }
-        Ok(folders)
-    }
-}
-
-/// A large file, read in order. The next pieces are fetched while the current one is used.
-pub struct ObjectReader {
-    /// `None` if all of it is in `chunk`.
-    from: Option<(Arc<dyn ObjectStore>, Path)>,
-    bytes: u64,
-    /// The position up to which data was requested.
-    asked: u64,
-    chunk: Bytes,
-    next: VecDeque<BoxFuture<'static, io::Result<Bytes>>>,
-    timeout: Option<Duration>,
-    on: Handle,
-}
-
-impl ObjectReader {
-    /// A file that is already in memory.
-    pub fn of(file: Bytes) -> Self {
-        Self {
-            from: None,
-            bytes: 0,
-            asked: 0,
-            chunk: file,
-            next: VecDeque::new(),
-            timeout: None,
-            on: Handle::current(),
-        }
-    }
-
-    fn fetch(&mut self) {
-        let end = (self.asked + CHUNK).min(self.bytes);
-        let Some((store, path)) = self.from.clone().filter(|_| self.asked < end) else { return };
-        let (piece, limit) = (self.asked..end, self.timeout);
-        let get = async move {
-            if limit.is_none() {
-                return store.get_range(&path, piece).await.map_err(io::Error::other);
-            }
-            let options = GetOptions { range: Some(piece.into()), ..GetOptions::default() };
-            let file = respond_within(limit, store.get_opts(&path, options)).await?.map_err(io::Error::other)?;
-            receive(file, limit).await?.map_err(io::Error::other)
-        };
-        self.next.push_back(match world::is_simulated() {
-            true => get.boxed(),
-            false => self.on.spawn(get).map(|got| got.map_err(io::Error::other)?).boxed(),
-        });
-        self.asked = end;
-    }
-}
-
-impl Read for ObjectReader {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() {
-            let Some(next) = self.next.pop_front() else { return Ok(0) };
-            self.chunk = match world::is_simulated() {
-                true => next.now_or_never().expect("a simulated bucket returns ranges at once"),
-                false => self.on.block_on(next),
-            }?;
-            if self.chunk.is_empty() {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            self.fetch();
-        }
-        let length = out.len().min(self.chunk.len());
-        out[..length].copy_from_slice(&self.chunk.split_to(length));
-        Ok(length)
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn credentials_are_complete_or_their_missing_part_is_named() {
-        let check = |set: &[&str]| must_have_credentials(|name| set.contains(&name)).map_err(|error| error.to_string());
-        for names in CREDENTIALS.iter().copied() {
-            assert_eq!(check(names), Ok(()));
-        }
-        let missing = |set: &[&str]| check(set).expect_err("something is missing");
-        assert!(missing(&[]).ends_with("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
-        assert!(missing(&["AWS_WEB_IDENTITY_TOKEN_FILE"]).ends_with("set AWS_ROLE_ARN"));
-        assert!(missing(&[PROFILE]).starts_with("AWS_PROFILE is not read"));
-    }
-
-    #[tokio::test]
-    async fn line_feed_after_a_credential_is_dropped_and_one_within_it_is_rejected() {
-        let open = |id: &str| {
-            let variables = [("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", "secret")];
-            bucket_with("bucket", variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())))
-        };
-        let credential = open("id\n").expect("a bucket").credentials().get_credential().await.expect("it is static");
-        assert_eq!(credential.key_id, "id");
-        assert!(open("i\nd").is_err_and(|error| error.to_string().starts_with("AWS_ACCESS_KEY_ID contains")));
-    }
-
-    #[tokio::test]
-    async fn bucket_that_keeps_failing_is_given_up_after_the_read_timeout() {
-        let destination = scripted(vec![rejection(503, "SlowDown"); 100]).await;
-        let destination = destination.with_read_timeout(Duration::from_millis(200));
-        let mut file = destination.read(BACKUP, "keys", 1);
-        let read = world::off_thread(move || file.read(&mut [0])).await.expect("it does not panic");
-        let errors = [
-            destination.find().await.err(),
-            destination.find_recent(BACKUP).await.err(),
-            destination.get_if_exists(BACKUP, MANIFEST).await.err(),
-            read.map_err(|error| ArchiveReadError::from(error).into()).err(),
-        ];
-        assert!(errors.iter().all(|error| error.as_ref().is_some_and(is_timeout)), "{errors:?}");
-    }
-
-    #[tokio::test]
-    async fn a_refused_certificate_is_an_error_at_the_first_attempt() {
-        use braid_tls::{Acceptor, Socket, TlsCredentials, TlsIdentity, TlsSettings};
-
-        let identity = TlsIdentity::Own { hosts: vec!["127.0.0.1".to_owned()], days: 30 };
-        let credentials =
-            TlsCredentials::load(TlsSettings { identity, ..TlsSettings::default() }).expect("a certificate");
-        let acceptor = Acceptor::new(Arc::new(credentials));
-        let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let bucket = with_retries(AmazonS3Builder::new())
-            .with_endpoint(format!("https://{}", port.local_addr().expect("it is bound")))
-            .with_bucket_name("bucket")
-            .with_access_key_id("id")
-            .with_secret_access_key("secret");
-        let destination = Destination::within(Arc::new(connect(bucket).expect("a bucket")));
-        let second_attempt = async {
-            let _first = acceptor.accept(Socket::Tcp(port.accept().await.expect("a connection").0)).await;
-            port.accept().await
-        };
-        let error = tokio::select! {
-            found = destination.find() => format!("{:#}", found.expect_err("nobody has signed the certificate")),
-            _ = second_attempt => panic!("the request was repeated"),
-        };
-        assert!(error.starts_with("cannot list backups: the server's certificate "), "{error}");
-    }
-
-    /// A bucket that answers its requests with these statuses and bodies, and sends only so many bytes of each.
-    async fn scripted(responses: Vec<(u16, String, usize)>) -> Destination {
-        use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-
-        let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let bucket = with_retries(AmazonS3Builder::new())
-            .with_allow_http(true)
-            .with_endpoint(format!("http://{}", port.local_addr().expect("it is bound")))
-            .with_bucket_name("bucket")
-            .with_access_key_id("id")
-            .with_secret_access_key("secret");
-        tokio::spawn(async move {
-            for (status, body, sent) in responses {
-                let mut lines = BufReader::new(port.accept().await.expect("a connection").0).lines();
-                while lines.next_line().await.expect("a request").is_some_and(|line| !line.is_empty()) {}
-                let head =
-                    format!("HTTP/1.1 {status} X\r\netag: 1\r\nconnection: close\r\ncontent-length: {}", body.len());
-                let response = format!("{head}\r\n\r\n{}", &body[..sent.min(body.len())]);
-                lines.into_inner().into_inner().write_all(response.as_bytes()).await.expect("the client waits");
-            }
-        });
-        let store = connect(bucket).expect("a bucket");
-        let bucket = Some(Bucket { store: store.clone(), prefix: String::new() });
-        Destination { bucket, ..Destination::within(Arc::new(store)) }
-    }
-
-    fn rejection(status: u16, code: &str) -> (u16, String, usize) {
-        (status, format!("<Error><Code>{code}</Code></Error>"), usize::MAX)
-    }
-
-    const BACKUP: BackupName = BackupName { cluster: 7, revision: 5, after: 0, time: 1_700_000_000 };
-
-    #[tokio::test]
-    async fn a_listing_that_breaks_off_is_repeated() {
-        let listing = |sent| (200, "<ListBucketResult></ListBucketResult>".to_owned(), sent);
-        let destination = scripted(vec![listing(10), listing(usize::MAX)]).await;
-        assert!(destination.find().await.expect("the second listing is complete").names().is_empty());
-    }
-
-    #[tokio::test]
-    async fn a_stalled_upload_is_repeated() {
-        let destination = scripted(vec![rejection(400, "RequestTimeout"), (200, String::new(), 0)]).await;
-        destination.put(BACKUP, "keys", Vec::new()).await.expect("the second attempt succeeds");
-    }
-
-    #[tokio::test]
-    async fn a_refused_manifest_is_unreadable_unless_the_credentials_are_at_fault() {
-        let files = FileSizes::from([(MANIFEST.to_owned(), 1)]);
-        for (status, code) in [(403, "InvalidObjectState"), (400, "KMS.DisabledException")] {
-            let state = scripted(vec![rejection(status, code)]).await.state(BACKUP, &files).await;
-            assert!(matches!(&state, Ok(BackupCompleteness::Unreadable(why)) if why.contains(code)), "{state:?}");
-        }
-        for (status, code) in [(400, "ExpiredToken"), (403, "InvalidAccessKeyId")] {
-            let destination = scripted(vec![rejection(status, code); 3]).await;
-            let errors = [
-                destination.state(BACKUP, &files).await.err(),
-                destination.put(BACKUP, "keys", Vec::new()).await.err(),
-                destination.find().await.err(),
-            ];
-            assert!(
-                errors.iter().all(|error| error.as_ref().is_some_and(https::are_credentials_invalid)),
-                "{errors:?}"
-            );
-        }
-    }
-
-    #[tokio::test]
-    async fn a_rejection_that_is_not_about_the_file_makes_no_backup_unreadable() {
-        let files = FileSizes::from([(MANIFEST.to_owned(), 1)]);
-        let throttled = scripted(vec![rejection(400, "KMS.ThrottlingException"), rejection(404, "NoSuchKey")]).await;
-        assert_eq!(throttled.state(BACKUP, &files).await.expect("it is repeated"), BackupCompleteness::Gone);
-        let skewed = scripted(vec![rejection(403, "RequestTimeTooSkewed")]).await;
-        skewed.state(BACKUP, &files).await.expect_err("the manifest may be readable");
-    }
-
-    #[tokio::test]
-    async fn recent_backups_are_listed_without_older_ones() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let in_dir = Destination::open(&dir.path().display().to_string(), false).expect("a directory");
-        let at = |revision, seconds| BackupName { revision, time: BACKUP.time + seconds, ..BACKUP };
-        let all = [at(3, -9_000), at(4, -1), BACKUP, at(6, -60), at(10, 5), BackupName { cluster: 8, ..BACKUP }];
-        for destination in [in_dir, Destination::within(Arc::new(object_store::memory::InMemory::new()))] {
-            assert_eq!(destination.find_recent(BACKUP).await.expect("it is empty").names(), []);
-            for name in all {
-                destination.put(name, MANIFEST, vec![1]).await.expect("room");
-            }
-            assert_eq!(destination.find_recent(BACKUP).await.expect("it can be listed").names(), all[2..5]);
-        }
-    }
-
-    #[test]
-    fn a_part_of_a_place_leads_to_all_of_it() {
-        let backup = BackupName { cluster: 7, revision: 5, after: 0, time: 1_797_775_200 };
-        assert_eq!(dest_around(&format!("s3://bucket/of/{backup}/")), Some("s3://bucket/of"));
-        assert_eq!(dest_around(&format!("/backup/{:016x}", backup.cluster)), Some("/backup"));
-        assert_eq!(["/backup/braid", "braid", "/"].map(dest_around), [None; 3]);
-    }
-
-    #[tokio::test]
-    async fn a_backup_whose_letters_have_changed_is_named_and_not_overlooked() {
-        let backup = BackupName { cluster: 0xab, revision: 5, after: 0, time: 1_797_775_200 };
-        let (cluster, dir) = ("00000000000000ab", backup.dir_name());
-        let found = async |path: String| {
-            let store = object_store::memory::InMemory::new();
-            store.put(&Path::from(path), PutPayload::from_static(b"{}")).await.expect("room");
-            Destination::within(Arc::new(store)).find().await.map_err(|error| format!("{error:#}"))
-        };
-        assert_eq!(found(format!("{backup}/{MANIFEST}")).await.expect("as it was written").names(), [backup]);
-        let right = format!("rename it to {backup}");
-        let changed = format!("{}/{dir}", cluster.to_uppercase());
-        let error = found(format!("{changed}/{MANIFEST}")).await.expect_err(&changed);
-        assert!(error.contains(&changed) && error.ends_with(&right), "{error}");
-        // Nothing builds on a backup whose own name is unknown, so the next run makes a new one.
-        let unknown = format!("{cluster}/{}/{MANIFEST}", dir.to_lowercase());
-        assert!(found(unknown).await.expect("other backups can be used").names().is_empty());
-        let error = found(format!("{backup}/MANIFEST")).await.expect_err("its files are renamed");
-        assert!(error.ends_with("rename all files there to lower case"), "{error}");
-    }
-
-    #[tokio::test]
-    async fn folders_that_are_no_clusters_are_not_opened() {
-        let dest = tempfile::tempdir().expect("a folder");
-        let backup = BackupName { cluster: 7, revision: 5, after: 0, time: 1_797_775_200 };
-        let destination = Destination::open(&dest.path().display().to_string(), false).expect("a folder");
-        destination.put(backup, "keys", vec![1]).await.expect("room");
-        // Reading this one fails, even for root.
-        std::fs::create_dir(dest.path().join("lost+found")).expect("room");
-        std::os::unix::fs::symlink("loop", dest.path().join("lost+found/loop")).expect("room");
-        assert_eq!(destination.find().await.expect("it can be listed").names(), [backup]);
-    }
-}
+mod tests;
