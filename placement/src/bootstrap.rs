@@ -46,7 +46,7 @@ pub fn first_regions(
     let stores = view.stores().count();
     assert!(plan.replicas >= 1 && stores_missing(plan, stores) == 0, "{plan:?} on {stores} stores");
     view.weigh();
-    view.form_copysets(&PlannerConfig { replicas: plan.replicas, ..config.clone() }, |_| true);
+    view.form_copysets(plan.replicas, config.gather_ops > 0, |_| true);
     let mut ids = first_id..;
     let mut next_id = || ids.next().expect("ids do not run out");
     let mut regions = Vec::with_capacity(plan.split_keys.len() + 1);

@@ -10,7 +10,7 @@
 //! A compaction is complete once it is committed: reads below the boundary are rejected, whatever is still on disk. Stores discard history
 //! in their own time. Clients that want to wait for that (`physical`) do so here.
 //!
-//! Automatic compaction takes its revision from `auto`, and lowers it to the oldest of the history `cursors`.
+//! Automatic compaction takes its revision from `auto`, and lowers it to the oldest of the `history_cursors`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,6 @@ use crate::state_machine::ProposeError;
 
 mod auto;
 pub mod cursor_scan;
-pub mod cursors;
 pub use auto::AutoCompaction;
 use auto::AutoCompactor;
 

@@ -26,10 +26,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::auth_versions::{AuthFollowers, AuthNotifiers};
 use crate::bootstrap::BootstrapPlan;
-use crate::compaction::cursor_scan::CursorReport;
 use crate::dispatch::{DispatchConfig, OperatorDispatcher};
 use crate::event_log::{ClusterEventLog, event};
 use crate::heatmap::HeatmapHistory;
+use crate::history_cursors::CursorReport;
 use crate::last_hour::LastHour;
 use crate::liveness::LivenessTracker;
 use crate::local_sequencer::LocalSequencer;

@@ -46,6 +46,7 @@ mod error;
 mod event_log;
 mod event_recorder;
 mod heatmap;
+mod history_cursors;
 mod init_cluster;
 mod last_hour;
 pub mod liveness;

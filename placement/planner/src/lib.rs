@@ -246,7 +246,9 @@ impl Planner {
         self.map.forget_lost_choices();
         self.map.expire_relabelling(now_ms);
         let has_copysets = !self.is_paused(SchedulerKind::Teams);
-        self.map.form_copysets(&self.config, |store| has_copysets && !self.config.should_replace_store(store, now_ms));
+        self.map.form_copysets(self.config.replicas, self.config.gather_ops > 0, |store| {
+            has_copysets && !self.config.should_replace_store(store, now_ms)
+        });
         schedulers::load::gathering::update(
             &mut self.map,
             &self.config,

@@ -17,8 +17,8 @@ use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::cursors::Cursors;
 use crate::context::{LeaderCache, PlacementContext};
+use crate::history_cursors::{CursorReport, Cursors};
 
 /// Keys in the first page. A mistyped prefix may have the largest values, and this many of those fit into a response.
 const FIRST_PAGE_KEYS: i64 = 32;
@@ -33,14 +33,6 @@ const RETRY_PAUSE: Backoff = Backoff::from_millis(100, 100 << RETRIES_MAX);
 const REPORT_PAUSE: Backoff = Backoff::from_millis(1_000, 8_000);
 /// After a long read, the pause is this many times as long as the read.
 const REST_FACTOR: u32 = 10;
-
-/// The last read for `health`.
-#[derive(Debug)]
-pub struct CursorReport {
-    pub prefix: String,
-    /// The cursors, or why they could not be read.
-    pub cursors: Result<Cursors, String>,
-}
 
 /// The prefix of the cursors, if one is set. It comes from the replicated state, because a new leader's schedulers start with defaults.
 pub fn prefix(context: &PlacementContext) -> Option<String> {

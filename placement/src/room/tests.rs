@@ -97,6 +97,7 @@ fn forecast_is_that_of_the_limiting_stores() {
 fn room_is_unknown_without_the_space_of_a_store_that_keeps_its_replicas() {
     let (mut map, silent) = (RegionMap::new(Vec::new()), StoreId(3));
     for id in (1..=3).map(StoreId) {
+        map.put_store(id, Default::default(), 1.0);
         map.store_mut(id).replicas.insert(RegionId(1));
     }
     let stats = |id: StoreId| (id != silent).then(|| StoreStats { capacity_bytes: 100, ..StoreStats::default() });

@@ -17,7 +17,6 @@ use consistent_hash_ring::{Ring, RingBuilder};
 use super::cover::teams_around;
 use super::stores::closeness;
 use super::{RegionMap, RegionView, StoreView, choose_cover};
-use crate::PlannerConfig;
 use crate::hash_ring::spread;
 
 /// Up to this many stores, the ring forms no teams.
@@ -64,12 +63,6 @@ impl Copysets {
     /// Whether these are the teams of a small cluster, which only serve gathered leaders.
     pub fn are_around_cover(&self) -> bool {
         !self.around_cover.is_empty()
-    }
-
-    /// How many replicas of a region on these stores have to move to bring it into a team of a small cluster; 0 without such teams.
-    pub fn copies_to_team(&self, stores: &[StoreId]) -> i64 {
-        let missing = |team: &Vec<StoreId>| team.iter().filter(|store| !stores.contains(store)).count() as i64;
-        self.around_cover.iter().map(missing).min().unwrap_or(0)
     }
 
     pub fn of(&self, store: StoreId) -> impl Iterator<Item = &Vec<StoreId>> {
@@ -188,13 +181,13 @@ impl RegionMap {
     }
 
     /// Forms teams of the stores that `takes_part` accepts, unless they would be the same. Compares some more regions with them.
-    pub fn form_copysets(&mut self, config: &PlannerConfig, takes_part: impl Fn(&StoreView) -> bool) {
-        let replicas = config.replicas;
+    /// `gathers`: whether the settings let leaders gather.
+    pub fn form_copysets(&mut self, replicas: usize, gathers: bool, takes_part: impl Fn(&StoreView) -> bool) {
         let stores: Vec<&StoreView> = self.stores().filter(|store| !store.draining && takes_part(store)).collect();
         let cover = choose_cover(&stores, replicas, None, |_| true);
         let is_large = stores.len() > FREE_STORES_MAX;
         // Capacity comes first: while load is spread, a small cluster's replicas may go anywhere.
-        let may_gather = replicas > 1 && config.gather_ops > 0 && !self.balance.spreads();
+        let may_gather = replicas > 1 && gathers && !self.balance.spreads();
         let around_cover = if may_gather && !is_large { teams_around(&cover, &stores, replicas) } else { Vec::new() };
         let has_teams = (replicas > 1 && is_large) || !around_cover.is_empty();
         let members = if has_teams { members(&stores) } else { Vec::new() };

@@ -9,8 +9,7 @@
 //! Before the ring, it counts whether a move suits the cover (`map::cover`). While leaders gather, a region loses its last replica there
 //! only beyond an [`ImbalanceAllowance`].
 //!
-//! A large cluster finds its moves in another way (`between_copysets`). So does a small one with teams, once no move of a single replica
-//! leads towards a team.
+//! A large cluster finds its moves in another way (`between_copysets`). So does a small one with teams while leaders gather.
 
 use std::collections::BTreeMap;
 
@@ -54,21 +53,13 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     if apart <= tolerated {
         return SchedulerProposal::nothing(differ);
     }
-    let singly = |among_partners: bool| {
-        first_ready(sources(&stores, tolerated).flat_map(|(source, targets)| {
+    let teams_bind = map.copysets().exist() && (!map.copysets().are_around_cover() || map.gathering.shapes_copysets);
+    let found = match teams_bind {
+        true => between_copysets::plan(pass, &stores, tolerated),
+        false => first_ready(sources(&stores, tolerated).flat_map(|(source, targets)| {
             let regions: Vec<&RegionView> = movable(pass, source).collect();
-            let is_partner = move |target: &StoreView| map.copysets().partners(source.id).any(|id| id == target.id);
-            let targets = targets.into_iter().filter(move |target| is_partner(target) == among_partners);
-            targets.filter_map(move |target| plan(pass, &regions, source, target))
-        }))
-    };
-    let between_teams = || between_copysets::plan(pass, &stores, tolerated);
-    // Partners differ by regions outside teams. Those join a team only while leaders gather, so until then they have to be balanced.
-    let within_team = || if map.gathering.shapes_copysets { None } else { singly(true) };
-    let found = match map.copysets() {
-        teams if teams.are_around_cover() => singly(false).or_else(between_teams).or_else(within_team),
-        teams if teams.exist() => between_teams(),
-        _ => singly(false),
+            targets.into_iter().filter_map(move |target| plan(pass, &regions, source, target))
+        })),
     };
     match found.or_else(|| temporary_obstacle(pass, &stores, tolerated).map(Err)) {
         Some(Ok(plan)) => SchedulerProposal::one(plan),
@@ -81,7 +72,7 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
             ))
         }
         None if by_count && full.planned.replicas <= empty.planned.replicas + 1 => SchedulerProposal::nothing(differ),
-        None if map.copysets().exist() => {
+        None if teams_bind => {
             SchedulerProposal::stays(format!("{differ}, and no move allowed by labels, space and teams helps"))
         }
         None => SchedulerProposal::stays(format!(
@@ -111,21 +102,13 @@ fn plan<'a>(
         target.may_lead() && target.leader_score() < mean && load::new_stores_first(pass, target).is_none();
     let passes_leader = lacks_leaders && source.leader_score() > mean && !map.gathering.is_on();
     let leads = |region: &RegionView| region.leader_store() == source.id;
-    let teams = map.copysets();
-    let saved_copies = |region: &RegionView| {
-        teams.copies_to_team(&region.voter_stores()) - teams.copies_to_team(&region.voters_after(source.id, target.id))
-    };
-    let fitting = regions
-        .iter()
-        .copied()
-        .filter(|region| saved_copies(region) >= 0 && move_obstacle(pass, region, source, target).is_none());
+    let fitting = regions.iter().copied().filter(|region| move_obstacle(pass, region, source, target).is_none());
     let region = fitting.max_by_key(|region| {
         let rank = |store| map.preference().rank(region.id(), store) as i64;
         let is_cool = !load::owns(map, pass.config, region);
         let misfit = |stores: Vec<StoreId>| map.copysets().cover_misfit(&stores);
         let suits_cover = misfit(region.voter_stores()) - misfit(region.voters_after(source.id, target.id));
-        let by_ring = rank(source.id) - rank(target.id);
-        (is_cool, saved_copies(region), leads(region) == passes_leader, suits_cover, by_ring, region.reported.bytes)
+        (is_cool, leads(region) == passes_leader, suits_cover, rank(source.id) - rank(target.id), region.reported.bytes)
     })?;
     if leads(region) && !passes_leader && pass.config.replicas > 1 && !source.replicas.is_disjoint(&map.index().moving)
     {

@@ -121,9 +121,11 @@ impl ScatterCounts {
                 let bytes = self.copied.get(&store.id).copied().unwrap_or(0) + region.reported.bytes;
                 let lacks_room = moves && !store.has_space(bytes, config.space_reserve);
                 let rank = ranks.get(&store.id).copied();
-                let place =
-                    (map.crowding_added(&chosen, store.id), map.copysets().count_non_partners(&chosen, store.id));
-                (lacks_room, place, share(&store.id, store.data_weight), moves, rank)
+                let strangers = map.copysets().count_non_partners(&chosen, store.id);
+                // The teams of a small cluster only serve gathered leaders, and scattered leaders do not gather.
+                let binding = if map.copysets().are_around_cover() { 0 } else { strangers };
+                let place = (map.crowding_added(&chosen, store.id), binding);
+                (lacks_room, place, share(&store.id, store.data_weight), moves, strangers, rank)
             });
             chosen.push(best.expect("there are enough stores").id);
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use braid_proto::id::StoreId;
 
 use super::sim::{Counts, Sim, config, labels};
-use crate::{PlannerConfig, RegionMap, ReportedLoad, SchedulerKind, select_store};
+use crate::{RegionMap, ReportedLoad, SchedulerKind, select_store};
 
 const REGION_BYTES: u64 = 16 << 20;
 
@@ -13,7 +13,7 @@ fn formed(stores: u64, zones: u64) -> RegionMap {
     let mut map = RegionMap::new(vec!["zone".to_owned()]);
     (1..=stores).for_each(|id| map.put_store(StoreId(id), labels(&[("zone", (id % zones).to_string())]), 1.0));
     map.weigh();
-    map.form_copysets(&config(), |_| true);
+    map.form_copysets(3, true, |_| true);
     map
 }
 
@@ -84,11 +84,11 @@ fn a_small_cluster_has_one_team_for_each_leading_store_if_it_divides_evenly() {
     }
 
     let mut map = formed(12, 1);
-    map.form_copysets(&PlannerConfig { gather_ops: 0, ..config() }, |_| true);
+    map.form_copysets(3, false, |_| true);
     assert!(map.copysets().allow(&(1..=12).map(StoreId).collect::<Vec<_>>()));
     map.put_store(StoreId(12), labels(&[("zone", "0".to_owned())]), 2.0);
     map.weigh();
-    map.form_copysets(&config(), |_| true);
+    map.form_copysets(3, true, |_| true);
     assert!(!map.copysets().exist());
 }
 
@@ -164,7 +164,7 @@ fn regions_go_from_the_first_stores_straight_into_teams() {
 #[test]
 fn a_replica_goes_to_a_stranger_if_no_partner_has_room() {
     let mut sim = grown(3);
-    sim.planner.map_mut().form_copysets(&config(), |_| true);
+    sim.planner.map_mut().form_copysets(3, true, |_| true);
     let map = sim.planner.map();
     let region = map.regions().find(|region| map.copysets().allow(&region.voter_stores())).unwrap().clone();
     let staying = &region.voter_stores()[1..];
@@ -178,7 +178,7 @@ fn a_replica_goes_to_a_stranger_if_no_partner_has_room() {
 fn a_store_gets_data_although_its_teams_take_none() {
     let mut sim = grown(3);
     add_store(&mut sim, 37, 3, 1.0);
-    sim.planner.map_mut().form_copysets(&config(), |_| true);
+    sim.planner.map_mut().form_copysets(3, true, |_| true);
     let partners: Vec<StoreId> = sim.planner.map().copysets().partners(StoreId(37)).collect();
     // Below the reserve, but not short of space.
     partners.iter().for_each(|id| sim.planner.map_mut().set_space(*id, 1 << 40, (1 << 40) / 12));

@@ -166,7 +166,8 @@ fn each_leading_store_gets_fixed_followers_but_only_under_load() {
         cluster.run(MODERATE, 60 + regions as u64);
         let map = cluster.sim.planner.map();
         assert_eq!((map.copysets().strays().len(), cluster.leading().len()), (0, stores as usize / 3));
-        assert!(cluster.sim.counts.copies - copies <= 3 * regions / 2, "{stores} stores: {:?}", cluster.sim.counts);
+        // A random layout on twelve stores needs 1.47 copies for each region, and the balance a few more.
+        assert!(cluster.sim.counts.copies - copies <= 8 * regions / 5, "{stores} stores: {:?}", cluster.sim.counts);
         cluster.assert_data_balanced();
         cluster.assert_nothing_moves(MODERATE, 30);
     }
@@ -223,15 +224,19 @@ fn moves_onto_the_cover_keep_to_zones_and_teams() {
 
 #[test]
 fn stores_that_join_leave_nearly_every_region_a_replica_on_the_cover() {
-    for (stores, regions) in [(6, 48), (12, 480)] {
+    for (stores, regions) in [(6, 48), (7, 70), (11, 480), (12, 480)] {
         let mut cluster = Cluster::new(1, 3, None, regions);
         cluster.sim.add_stores(4..=stores);
         cluster.sim.run_to_rest(2_000);
-        let copies = cluster.sim.counts.copies;
-        cluster.run(MODERATE, 50);
-        assert_eq!(cluster.leading(), Vec::from_iter(1..=stores / 3));
-        // A random layout needs a copy for every second region.
-        assert!(cluster.sim.counts.copies - copies <= regions / 10, "{:?}", cluster.sim.counts);
+        let (map, copies) = (cluster.sim.planner.map(), cluster.sim.counts.copies);
+        let uncovered = map.regions().filter(|region| map.copysets().count_in_cover(&region.voter_stores()) == 0);
+        // A random layout has 20 to 25 % of such regions.
+        assert!(uncovered.count() <= regions / 20, "{stores} stores");
+        let has_teams = map.copysets().exist();
+        cluster.run(MODERATE, if has_teams { 60 + regions as u64 } else { 50 });
+        assert_eq!(cluster.leading(), Vec::from_iter(1..=stores.div_ceil(3)));
+        // Moves into teams are counted in `each_leading_store_gets_fixed_followers_but_only_under_load`.
+        assert!(has_teams || cluster.sim.counts.copies - copies <= regions / 10, "{:?}", cluster.sim.counts);
     }
 }
 
@@ -356,7 +361,8 @@ fn leaders_gather_in_the_zone_of_the_sequencer() {
 fn a_steady_load_of_any_height_comes_to_rest() {
     for offered in [0.008, 0.015, 0.2, 0.24, 0.28, 0.32, 0.5] {
         let mut cluster = Cluster::gathered(1);
-        cluster.run(offered, 120);
+        // Just below the limit, noise releases the leaders once, after some minutes.
+        cluster.run(offered, 600);
         cluster.assert_nothing_moves(offered, 2 * MEMORY_MS / 1_000);
     }
 }

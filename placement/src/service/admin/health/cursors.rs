@@ -2,8 +2,8 @@
 //! keys, so proxies show them only to root.
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
-use crate::compaction::cursor_scan::{self, CursorReport};
-use crate::compaction::cursors::CursorGroup;
+use crate::compaction::cursor_scan;
+use crate::history_cursors::{CursorGroup, CursorReport};
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let is_current =

@@ -37,6 +37,14 @@ pub struct Cursor {
     pub revision: i64,
 }
 
+/// The last read for `health`.
+#[derive(Debug)]
+pub struct CursorReport {
+    pub prefix: String,
+    /// The cursors, or why they could not be read.
+    pub cursors: Result<Cursors, String>,
+}
+
 impl Cursors {
     pub fn new(compacted: i64, newest: i64) -> Self {
         Self { compacted, newest, ..Self::default() }
