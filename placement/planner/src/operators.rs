@@ -11,6 +11,7 @@ use super::map::{RegionMap, TargetPlacement};
 use super::operator::{Operator, OperatorAction, OperatorId, OperatorOrder};
 use super::plan::{OperatorPlan, PlanOrigin, PlanPriority};
 use super::scheduler::SchedulerKind;
+use super::step::{OperatorStep, SplitAt};
 
 mod stats;
 #[cfg(test)]
@@ -217,7 +218,13 @@ impl OperatorController {
         let (goal, with) = (plan.goal.clone(), plan.with);
         let operator = Operator::new(id, plan, region, now_ms);
         let region = operator.plan.region;
-        map.on_plan_started(&operator.plan);
+        // A split at a key is a pre-split, unless a restore is about to load keys there.
+        if let [OperatorStep::Split { at: SplitAt::Key(_), child, .. }] = operator.plan.steps[..]
+            && !map.is_restoring
+        {
+            map.add_pre_split(region);
+            map.add_pre_split(child);
+        }
         let replaced = OperatorOutcome::Replaced(format!("preempted by {id}, which has higher priority"));
         self.end(region, replaced, map, config, now_ms);
         self.active.insert(region, operator);

@@ -8,8 +8,6 @@ use std::collections::BTreeSet;
 use braid_proto::id::RegionId;
 
 use super::{RegionMap, RegionView};
-use crate::plan::OperatorPlan;
-use crate::step::{OperatorStep, SplitAt};
 
 /// Most regions that are kept. All are stored in one row of placement's state.
 const PRE_SPLITS_MAX: usize = 4_096;
@@ -17,16 +15,6 @@ const PRE_SPLITS_MAX: usize = 4_096;
 impl RegionMap {
     pub fn pre_splits(&self) -> &BTreeSet<RegionId> {
         &self.pre_splits
-    }
-
-    /// Notes both halves if `plan`, which has its ids, splits at a key. A restore splits for keys that it is about to load.
-    pub(crate) fn on_plan_started(&mut self, plan: &OperatorPlan) {
-        if let [OperatorStep::Split { at: SplitAt::Key(_), child, .. }] = plan.steps[..]
-            && !self.is_restoring
-        {
-            self.add_pre_split(plan.region);
-            self.add_pre_split(child);
-        }
     }
 
     pub(crate) fn add_pre_split(&mut self, id: RegionId) {
