@@ -100,7 +100,7 @@ pub struct CompareArgs {
     #[arg(conflicts_with_all = ["all", "sizes", "secure", "cost_of_security"])]
     braid_stores: Option<u8>,
     /// With --braid-stores: leave the layout to the schedulers, and run the first row's load for this long before measuring. Leaders
-    /// gather within 60 s
+    /// begin to gather after 10 s
     #[arg(long, value_name = "S", requires = "braid_stores", conflicts_with = "bursts")]
     settle_seconds: Option<f64>,
     /// Number of braid's regions that leases start in

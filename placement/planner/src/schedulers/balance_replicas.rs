@@ -9,7 +9,8 @@
 //! Before the ring, it counts whether a move suits the cover (`map::cover`). While leaders gather, a region loses its last replica there
 //! only beyond an [`ImbalanceAllowance`].
 //!
-//! A large cluster finds its moves in another way (`between_copysets`). So does a small one with teams while leaders gather.
+//! A small cluster with teams first tries the moves that lead into a team (`into_teams`). A large cluster finds its moves in another way
+//! (`between_copysets`), and so does a small one with teams while leaders gather.
 
 use std::collections::BTreeMap;
 
@@ -18,11 +19,13 @@ use braid_proto::text::counted;
 
 use crate::map::{REGION_BYTES_MIN, RegionView, StoreView, around};
 use crate::scheduler::{PlanCandidate, SchedulerPass, SchedulerProposal, first_ready};
+use crate::schedulers::balance_tolerance::BalanceTolerance;
 use crate::schedulers::copysets::{ImbalanceAllowance, ReplicaMove, leaves_cover};
 use crate::schedulers::load;
 use crate::select_store;
 
 mod between_copysets;
+mod into_teams;
 
 /// Full stores tried in one pass.
 const SOURCES_MAX: usize = 16;
@@ -42,26 +45,37 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let [full, .., empty] = stores[..] else {
         return SchedulerProposal::nothing("fewer than two stores are in service");
     };
-    let mean = select_store::mean_fill(map);
-    let (tolerated, apart) = (config.balance_tolerance * mean, full.bytes_score() - empty.bytes_score());
+    let (tolerance, apart) = (BalanceTolerance::new(pass), full.bytes_score() - empty.bytes_score());
     // Sums count a minimum for each region. Figures from nothing but that would describe bytes that do not exist.
     let by_count = is_nearly_empty(full);
     let differ = match by_count {
         true => differ_by_count(full, empty),
-        false => differ("bytes", full, empty, apart, mean, config.balance_tolerance),
+        false => differ("bytes", full, empty, apart, tolerance.mean, config.balance_tolerance),
     };
-    if apart <= tolerated {
+    if apart <= tolerance.allowed {
         return SchedulerProposal::nothing(differ);
     }
+    if sources(&stores, tolerance).all(|(_, targets)| targets.is_empty()) {
+        return SchedulerProposal::nothing(format!(
+            "{differ}, but sizes vary that much while leaders gather, and the fuller stores have no more replicas"
+        ));
+    }
     let teams_bind = map.copysets().exist() && (!map.copysets().are_around_cover() || map.gathering.shapes_copysets);
-    let found = match teams_bind {
-        true => between_copysets::plan(pass, &stores, tolerated),
-        false => first_ready(sources(&stores, tolerated).flat_map(|(source, targets)| {
+    // A move that does not cross the mean would be followed by a second copy, so it is no substitute for one that only has to wait.
+    let singly = |crosses_mean: bool| {
+        first_ready(sources(&stores, tolerance).flat_map(|(source, mut targets)| {
+            let crosses =
+                |target: &StoreView| target.bytes_score() < tolerance.mean && tolerance.mean < source.bytes_score();
+            targets.retain(|target| crosses(target) == crosses_mean);
             let regions: Vec<&RegionView> = movable(pass, source).collect();
             targets.into_iter().filter_map(move |target| plan(pass, &regions, source, target))
-        })),
+        }))
     };
-    match found.or_else(|| temporary_obstacle(pass, &stores, tolerated).map(Err)) {
+    let found = into_teams::plan(pass, &stores, tolerance).or_else(|| match teams_bind {
+        true => between_copysets::plan(pass, &stores, tolerance),
+        false => singly(true).or_else(|| singly(false)),
+    });
+    match found.or_else(|| temporary_obstacle(pass, &stores, tolerance).map(Err)) {
         Some(Ok(plan)) => SchedulerProposal::one(plan),
         Some(Err(why)) => SchedulerProposal::waits(format!("{differ}; waiting: {why}")),
         None if empty.replicas.is_empty() && (1..stores.len()).contains(&(map.regions().len() * config.replicas)) => {
@@ -83,9 +97,12 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
 }
 
 /// The fullest stores, each with the emptiest ones that hold clearly less. `stores`: from the fullest on.
-fn sources<'a>(stores: &[&'a StoreView], tolerated: f64) -> impl Iterator<Item = (&'a StoreView, Vec<&'a StoreView>)> {
+fn sources<'a>(
+    stores: &[&'a StoreView],
+    tolerance: BalanceTolerance,
+) -> impl Iterator<Item = (&'a StoreView, Vec<&'a StoreView>)> {
     stores.iter().take(SOURCES_MAX).map(move |&source| {
-        let below = stores.iter().rev().filter(|target| source.bytes_score() - target.bytes_score() > tolerated);
+        let below = stores.iter().rev().filter(|target| tolerance.is_exceeded(source, target));
         (source, below.take(TARGETS_MAX).copied().collect())
     })
 }
@@ -123,8 +140,8 @@ fn plan<'a>(
 }
 
 /// The temporary reason, if there is one, why a region that would make the stores more even does not move now.
-fn temporary_obstacle(pass: &SchedulerPass, stores: &[&StoreView], tolerated: f64) -> Option<String> {
-    for (source, below) in sources(stores, tolerated) {
+fn temporary_obstacle(pass: &SchedulerPass, stores: &[&StoreView], tolerance: BalanceTolerance) -> Option<String> {
+    for (source, below) in sources(stores, tolerance) {
         for region in pass.sample(&source.replicas).take(CHECKED_MAX) {
             let held = pass.blocked_reason(region).or_else(|| region.unhealthy_reason(pass.map, pass.config.replicas));
             for target in &below {

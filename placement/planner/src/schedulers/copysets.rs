@@ -1,7 +1,7 @@
 //! Moves regions that stray into a team, with as few copies as possible. See [`crate::map::Copysets`].
 //!
-//! This can always wait, so it uses only stores that receive nothing else, and only while few operators are in progress. Labels, space and
-//! load come first: no region becomes more crowded, every target keeps its reserve, and hot regions stay where they are. Balance
+//! This can always wait, so it uses only stores that receive next to nothing else, and only while few operators are in progress. Labels,
+//! space and load come first: no region becomes more crowded, every target keeps its reserve, and hot regions stay where they are. Balance
 //! comes first beyond an [`ImbalanceAllowance`].
 //!
 //! While leaders gather, a region without a replica on the cover gets one, under the same conditions. That saves CPU at once, so it
@@ -13,6 +13,7 @@ use braid_proto::id::StoreId;
 use crate::map::{FREE_STORES_MAX, RegionMap, RegionView, StoreView, around};
 use crate::plan::OperatorPlan;
 use crate::scheduler::{PlanCandidate, SchedulerPass, SchedulerProposal, first_ready};
+use crate::schedulers::balance_tolerance::BalanceTolerance;
 use crate::schedulers::load::{self, gathering};
 use crate::select_store;
 
@@ -24,6 +25,8 @@ const STORES_MAX: usize = 16;
 const OPERATOR_PARTS: usize = 4;
 /// The imbalance that a team is worth beyond the tolerance, in sizes of the region. Moves between teams can leave that much.
 const PRICE_REGIONS: f64 = 4.0;
+/// Copies with up to this many bytes together may go to one store at once. They end within about a tick, so they delay no other move.
+const SMALL_COPIES_BYTES: u64 = 16 << 20;
 
 pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let shapes = pass.map.gathering.shapes_copysets && pass.map.held_label().is_none();
@@ -66,10 +69,10 @@ fn off_cover(pass: &SchedulerPass) -> PlanCandidate {
     let (inside, outside): (Vec<&StoreView>, Vec<&StoreView>) =
         map.in_service().partition(|store| copysets.cover().contains(&store.id));
     let (full, empty) = (inside.into_iter().max_by(by_fill)?, outside.iter().copied().min_by(by_fill)?);
-    let price = ImbalanceAllowance::new(pass);
-    if full.bytes_score() - empty.bytes_score() <= price.tolerated {
+    if !BalanceTolerance::new(pass).is_exceeded(full, empty) {
         return None;
     }
+    let price = ImbalanceAllowance::new(pass);
     let doubled = pass
         .sample(&full.replicas)
         .filter(|region| region.goal.is_none() && copysets.count_in_cover(&region.voter_stores()) > 1);
@@ -201,7 +204,7 @@ pub(crate) struct ReplicaMove<'a> {
     region: &'a RegionView,
     goal: Vec<StoreId>,
     /// The stores that lose a replica.
-    from: Vec<&'a StoreView>,
+    pub from: Vec<&'a StoreView>,
     /// Those that get one; at least one.
     pub to: Vec<&'a StoreView>,
 }
@@ -230,10 +233,18 @@ impl<'a> ReplicaMove<'a> {
         fill(&self.from, -half) - fill(&self.to, half)
     }
 
-    /// Like [`Self::plan`], for a move that waits until its region is healthy and its targets receive nothing else.
+    /// Whether the move brings the fill of each of its stores closer to `mean`.
+    pub fn only_approaches(&self, mean: f64) -> bool {
+        let half = |store: &StoreView| self.region.weight_bytes() as f64 / store.data_weight / 2.0;
+        self.from.iter().all(|store| store.bytes_score() - half(store) > mean)
+            && self.to.iter().all(|store| store.bytes_score() + half(store) < mean)
+    }
+
+    /// Like [`Self::plan`], for a move that waits until its region is healthy, and its targets receive nothing else or only small regions.
     fn plan_when_idle(&self, pass: &SchedulerPass, why: String) -> Result<OperatorPlan, String> {
-        let busy =
-            || self.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} is receiving a replica", to.title()));
+        let is_busy =
+            |to: &&&StoreView| to.receiving > 0 && to.receiving_bytes + self.region.reported.bytes > SMALL_COPIES_BYTES;
+        let busy = || self.to.iter().find(is_busy).map(|to| format!("{} is receiving a replica", to.title()));
         let held = pass
             .blocked_reason(self.region)
             .or_else(|| self.region.unhealthy_reason(pass.map, pass.config.replicas))

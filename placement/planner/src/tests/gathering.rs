@@ -34,14 +34,17 @@ struct Cluster {
     served: f64,
 }
 
+/// Adds a store in the next of so many zones, or without labels.
+fn add_store(sim: &mut Sim, id: u64, zones: Option<u64>) {
+    let zone = zones.map(|zones| labels(&[("zone", format!("z{}", (id - 1) % zones))]));
+    sim.add_store(id, zone.unwrap_or_default(), 1.0);
+}
+
 impl Cluster {
     /// Stores in so many zones, or without labels. Replicas are placed at random, apart from the zones, and then balanced.
     fn new(seed: u64, stores: u64, zones: Option<u64>, regions: usize) -> Self {
         let mut sim = Sim::new(PlannerConfig::default(), seed);
-        for id in 1..=stores {
-            let zone = zones.map(|zones| labels(&[("zone", format!("z{}", (id - 1) % zones))]));
-            sim.add_store(id, zone.unwrap_or_default(), 1.0);
-        }
+        (1..=stores).for_each(|id| add_store(&mut sim, id, zones));
         sim.add_regions(regions, |sim, _| {
             let (mut chosen, places) = (Vec::<u64>::new(), zones.unwrap_or(stores));
             while chosen.len() < 3 {
@@ -163,7 +166,12 @@ fn each_leading_store_gets_fixed_followers_but_only_under_load() {
         cluster.assert_nothing_moves(LIGHT, 60);
         assert!(!cluster.sim.planner.map().copysets().strays().is_empty());
         let copies = cluster.sim.counts.copies;
-        cluster.run(MODERATE, 60 + regions as u64);
+        cluster.run(MODERATE, 60);
+        let elsewhere = cluster.sim.planner.map().stores().filter(|store| !store.leaders.is_empty());
+        let elsewhere = elsewhere.filter(|store| !cluster.sim.planner.map().copysets().cover().contains(&store.id));
+        let elsewhere: usize = elsewhere.map(|store| store.leaders.len()).sum();
+        assert!(elsewhere <= regions / 20, "{stores} stores: {elsewhere} leaders have not gathered");
+        cluster.run(MODERATE, regions as u64 / 3);
         let map = cluster.sim.planner.map();
         assert_eq!((map.copysets().strays().len(), cluster.leading().len()), (0, stores as usize / 3));
         // A random layout on twelve stores needs 1.47 copies for each region, and the balance a few more.
@@ -224,7 +232,7 @@ fn moves_onto_the_cover_keep_to_zones_and_teams() {
 
 #[test]
 fn stores_that_join_leave_nearly_every_region_a_replica_on_the_cover() {
-    for (stores, regions) in [(6, 48), (7, 70), (11, 480), (12, 480)] {
+    for (stores, regions) in [(6, 48), (7, 70), (9, 90), (11, 480), (12, 480)] {
         let mut cluster = Cluster::new(1, 3, None, regions);
         cluster.sim.add_stores(4..=stores);
         cluster.sim.run_to_rest(2_000);
@@ -232,11 +240,29 @@ fn stores_that_join_leave_nearly_every_region_a_replica_on_the_cover() {
         let uncovered = map.regions().filter(|region| map.copysets().count_in_cover(&region.voter_stores()) == 0);
         // A random layout has 20 to 25 % of such regions.
         assert!(uncovered.count() <= regions / 20, "{stores} stores");
-        let has_teams = map.copysets().exist();
-        cluster.run(MODERATE, if has_teams { 60 + regions as u64 } else { 50 });
+        cluster.run(MODERATE, 50);
         assert_eq!(cluster.leading(), Vec::from_iter(1..=stores.div_ceil(3)));
-        // Moves into teams are counted in `each_leading_store_gets_fixed_followers_but_only_under_load`.
-        assert!(has_teams || cluster.sim.counts.copies - copies <= regions / 10, "{:?}", cluster.sim.counts);
+        // A random layout needs a copy for every second region, and with teams three times as many.
+        assert!(cluster.sim.counts.copies - copies <= regions / 10, "{stores} stores: {:?}", cluster.sim.counts);
+    }
+}
+
+#[test]
+fn growing_towards_teams_copies_only_what_the_new_stores_keep() {
+    for (old, stores, zones) in
+        [(3, 6, None), (3, 6, Some(3)), (4, 6, None), (5, 6, None), (6, 9, Some(3)), (3, 12, None)]
+    {
+        let mut cluster = Cluster::new(1, old, zones, 240);
+        let copies = cluster.sim.counts.copies;
+        (old + 1..=stores).for_each(|id| add_store(&mut cluster.sim, id, zones));
+        cluster.sim.run_to_rest(2_000);
+        cluster.assert_data_balanced();
+        cluster.assert_leaders_balanced();
+        let map = cluster.sim.planner.map();
+        let kept: usize = map.stores().filter(|store| store.id.0 > old).map(|store| store.replicas.len()).sum();
+        assert_eq!(cluster.sim.counts.copies - copies, kept, "from {old} to {stores} stores");
+        let strays = map.copysets().strays().len();
+        assert!(old > 3 || strays <= 240 / 20, "from {old} to {stores} stores: {strays} regions are outside teams");
     }
 }
 
@@ -364,6 +390,40 @@ fn a_steady_load_of_any_height_comes_to_rest() {
         // Just below the limit, noise releases the leaders once, after some minutes.
         cluster.run(offered, 600);
         cluster.assert_nothing_moves(offered, 2 * MEMORY_MS / 1_000);
+    }
+}
+
+#[test]
+fn sizes_that_swing_with_the_flushes_of_each_leading_store_move_nothing() {
+    let resize = |cluster: &mut Cluster, leader: u64, bytes: u64| {
+        for id in cluster.sim.planner.map().store(StoreId(leader)).unwrap().leaders.clone() {
+            cluster.sim.change(id, |reported| reported.bytes = bytes);
+        }
+    };
+    for stores in [5, 6] {
+        let mut cluster = Cluster::new(1, stores, None, 48);
+        cluster.run(MODERATE, 120);
+        let before = cluster.sim.counts;
+        for flushing in [1, 2, 1, 2] {
+            resize(&mut cluster, flushing, REGION_BYTES);
+            resize(&mut cluster, 3 - flushing, REGION_BYTES * 7 / 5);
+            cluster.run(MODERATE, 10);
+        }
+        assert_eq!(cluster.sim.counts, before, "{stores} stores");
+        let status = cluster.sim.status(SchedulerKind::Replicas);
+        assert!(status.contains("sizes vary that much"), "{status}");
+
+        // A larger difference is real, and so is one that outlasts the load.
+        let difference = |cluster: &Cluster| {
+            let bytes = || cluster.sim.planner.map().stores().map(|store| store.held.bytes);
+            (bytes().max().unwrap() - bytes().min().unwrap()) as f64 * stores as f64 / bytes().sum::<u64>() as f64
+        };
+        resize(&mut cluster, 1, 4 * REGION_BYTES);
+        assert!(difference(&cluster) > 0.55);
+        cluster.run(MODERATE, 60);
+        assert!(difference(&cluster) <= 0.55, "{stores} stores: {}", difference(&cluster));
+        cluster.run(LIGHT, MEMORY_MS / 1_000 + 60);
+        assert!(difference(&cluster) <= 0.1, "{stores} stores: {}", difference(&cluster));
     }
 }
 

@@ -10,6 +10,7 @@ use braid_proto::id::StoreId;
 use super::{crowds, movable, move_obstacle};
 use crate::map::{RegionView, StoreView};
 use crate::scheduler::{PlanCandidate, SchedulerPass, first_ready};
+use crate::schedulers::balance_tolerance::BalanceTolerance;
 use crate::schedulers::copysets::{ImbalanceAllowance, ReplicaMove, leaves_cover, successors};
 
 /// A pass tries this many of the fullest and of the emptiest stores, and as many others: labels may keep the extremes from changing.
@@ -24,21 +25,25 @@ const TARGETS_MAX: usize = 4;
 const TRIED_MAX: usize = 8;
 
 /// The next move between `stores`, which are ordered from the fullest on.
-pub(super) fn plan<'a>(pass: &SchedulerPass<'a>, stores: &[&'a StoreView], tolerated: f64) -> PlanCandidate {
-    plan_with(pass, stores, tolerated, None)
-        .or_else(|| plan_with(pass, stores, tolerated, Some(ImbalanceAllowance::new(pass))))
+pub(super) fn plan<'a>(
+    pass: &SchedulerPass<'a>,
+    stores: &[&'a StoreView],
+    tolerance: BalanceTolerance,
+) -> PlanCandidate {
+    plan_with(pass, stores, tolerance, None)
+        .or_else(|| plan_with(pass, stores, tolerance, Some(ImbalanceAllowance::new(pass))))
 }
 
 fn plan_with<'a>(
     pass: &SchedulerPass<'a>,
     stores: &[&'a StoreView],
-    tolerated: f64,
+    tolerance: BalanceTolerance,
     leaving: Option<ImbalanceAllowance>,
 ) -> PlanCandidate {
     let other = (pass.seed() % stores.len() as u64) as usize;
     let ranks = (0..EXTREMES_MAX).chain(other..other + EXTREMES_MAX).map(|rank| rank % stores.len());
     let moves = ranks.flat_map(|rank| {
-        let mut search = CopysetMoveSearch { pass: *pass, tolerated, leaving, found: Vec::new() };
+        let mut search = CopysetMoveSearch { pass: *pass, tolerance, leaving, found: Vec::new() };
         search.relieve(stores[rank], stores);
         if leaving.is_none() {
             search.fill(stores[stores.len() - 1 - rank]);
@@ -51,7 +56,7 @@ fn plan_with<'a>(
 
 struct CopysetMoveSearch<'a> {
     pass: SchedulerPass<'a>,
-    tolerated: f64,
+    tolerance: BalanceTolerance,
     /// Set if the search is for moves out of teams.
     leaving: Option<ImbalanceAllowance>,
     found: Vec<ScoredMove<'a>>,
@@ -71,11 +76,7 @@ impl<'a> CopysetMoveSearch<'a> {
         let (pass, map) = (self.pass, self.pass.map);
         let regions: Vec<&'a RegionView> = movable(&pass, source).take(GIVEN_MAX).collect();
         let Some(sample) = regions.first().copied() else { return };
-        let below = stores
-            .iter()
-            .rev()
-            .copied()
-            .take_while(|target| source.bytes_score() - target.bytes_score() > self.tolerated);
+        let below = stores.iter().rev().copied().filter(|target| self.tolerance.is_exceeded(source, target));
         let open = below.filter(|target| target.slow.is_none() && target.has_spare_space(0, pass.config.space_reserve));
         let targets: Vec<&StoreView> =
             open.filter(|target| !crowds(&pass, sample, source.id, target.id)).take(TARGETS_MAX).collect();
@@ -111,9 +112,7 @@ impl<'a> CopysetMoveSearch<'a> {
     }
 
     fn consider_single(&mut self, region: &'a RegionView, source: &StoreView, target: &StoreView) {
-        if source.bytes_score() - target.bytes_score() > self.tolerated
-            && self.pass.map.copysets().keeps(region, source.id, target.id)
-        {
+        if self.tolerance.is_exceeded(source, target) && self.pass.map.copysets().keeps(region, source.id, target.id) {
             self.consider(region, region.voters_after(source.id, target.id), source, target);
         }
     }
