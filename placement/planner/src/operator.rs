@@ -1,7 +1,7 @@
 //! An operator: a plan in progress on one region. It is a state machine whose input is the region's reports.
 //!
-//! 1. A step is done when the region's report shows it: exactly the peers that the step leads to, and after the last new peer all new ones
-//!    have caught up; the intended leader; both halves after a split. A merge is done when the region is gone.
+//! 1. A step is done when the region's report shows it: exactly the peers that the step leads to, and a new one has caught up; the intended
+//!    leader; both halves after a split. A merge is done when the region is gone.
 //! 2. Until a step is done, its order is sent, and repeated after a while. An order contains the region as it was reported, so if it
 //!    arrives late or twice, it is rejected because of the epoch.
 //! 3. If the peers are neither those before nor those after the step, something else has changed them, and the operator fails. It also
@@ -256,12 +256,12 @@ impl Operator {
 
     /// Why the target of a step is not worth waiting for.
     fn unavailable_target(&self, step: &OperatorStep, region: &RegionView, map: &RegionMap) -> Option<String> {
-        let is_down = |id: &StoreId| !map.store(*id).is_some_and(StoreView::may_come_back);
+        let is_down = |id: &&StoreId| !map.store(**id).is_some_and(StoreView::may_come_back);
         let down = match step {
-            OperatorStep::AddLearner { .. } => self.plan.receivers().find(is_down),
+            OperatorStep::AddLearner { store, .. } => Some(store).filter(is_down),
             // Another copy restores redundancy sooner.
             OperatorStep::ChangePeers { promote, .. } if self.plan.priority == PlanPriority::Repair => {
-                promote.iter().copied().find(is_down)
+                promote.iter().find(is_down)
             }
             OperatorStep::TransferLeader { store }
                 if !self.remaining_steps().iter().any(OperatorStep::changes_voters) =>
@@ -276,7 +276,7 @@ impl Operator {
             }
             _ => None,
         };
-        down.map(|store| format!("{} is down and cannot receive a replica", map.title(store)))
+        down.map(|store| format!("{} is down and cannot receive a replica", map.title(*store)))
     }
 
     fn check_progress(
@@ -413,11 +413,8 @@ impl Operator {
 
     fn is_done(&self, step: &OperatorStep, region: &RegionView, map: &RegionMap) -> bool {
         match step {
-            OperatorStep::AddLearner { .. } => {
-                // The copies run side by side, so that no target is idle while a place is reserved there.
-                let adds_another = self.remaining_steps().get(1).is_some_and(OperatorStep::copies);
-                let have_caught_up = || self.plan.receivers().all(|store| has_caught_up(region, map, store));
-                PeerSet::of(region) == self.shape.after(step) && (adds_another || have_caught_up())
+            OperatorStep::AddLearner { store, .. } => {
+                has_caught_up(region, map, *store) && PeerSet::of(region) == self.shape.after(step)
             }
             OperatorStep::ChangePeers { .. } | OperatorStep::RemovePeer { .. } => {
                 !region.reported.joint && PeerSet::of(region) == self.shape.after(step)
@@ -475,8 +472,7 @@ impl Operator {
         match &step {
             OperatorStep::AddLearner { store, .. } => {
                 if region.reported.region.peer_on(*store).is_some() {
-                    let lagging = self.receivers(region, map).next().unwrap_or(*store);
-                    return Err(format!("waiting for the peer on {} to catch up", map.title(lagging)));
+                    return Err(format!("waiting for the peer on {} to catch up", map.title(*store)));
                 }
             }
             OperatorStep::ChangePeers { promote, demote } => {

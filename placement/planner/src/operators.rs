@@ -357,8 +357,8 @@ impl OperatorController {
             let Some(region) = region else { continue };
             let (bytes, sender) = (region.reported.bytes, region.leader_store());
             let receivers: Vec<_> = operator.receivers(region, map).collect();
-            if sender.is_valid() {
-                map.store_mut(sender).sending += receivers.len();
+            if sender.is_valid() && !receivers.is_empty() {
+                map.store_mut(sender).sending += 1;
             }
             for id in receivers {
                 let store = map.store_mut(id);

@@ -23,7 +23,7 @@ pub enum SplitAt {
 /// A step. Its ids are invalid until the operator starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorStep {
-    /// Adds a peer without a vote. Of several such steps, the last one is done when all their peers have caught up.
+    /// Adds a peer without a vote. Done when the peer has caught up.
     AddLearner {
         /// The store of the new peer.
         store: StoreId,

@@ -103,6 +103,12 @@ pub struct GatheringState {
     pub busy_since_ms: Option<u64>,
     /// The number of stores at the last tick; 0 before the first.
     pub known_stores: usize,
+    /// The same without those that are being drained or replaced.
+    pub staying_stores: usize,
+    /// Until when copies count as a result of the last change of `staying_stores`.
+    pub resizing_until_ms: u64,
+    /// Whether leaders stay spread because of such copies.
+    pub yields_to_copies: bool,
 }
 
 /// Whether load is spread.

@@ -14,6 +14,7 @@ use crate::map::{FREE_STORES_MAX, RegionMap, RegionView, StoreView, around};
 use crate::plan::OperatorPlan;
 use crate::scheduler::{PlanCandidate, SchedulerPass, SchedulerProposal, first_ready};
 use crate::schedulers::balance_tolerance::BalanceTolerance;
+use crate::schedulers::load::gathering::SMALL_COPIES_BYTES;
 use crate::schedulers::load::{self, gathering};
 use crate::select_store;
 
@@ -25,8 +26,6 @@ const STORES_MAX: usize = 16;
 const OPERATOR_PARTS: usize = 4;
 /// The imbalance that a team is worth beyond the tolerance, in sizes of the region. Moves between teams can leave that much.
 const PRICE_REGIONS: f64 = 4.0;
-/// Copies with up to this many bytes together may go to one store at once. They end within about a tick, so they delay no other move.
-const SMALL_COPIES_BYTES: u64 = 16 << 20;
 
 pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let shapes = pass.map.gathering.shapes_copysets && pass.map.held_label().is_none();
@@ -201,7 +200,7 @@ impl ImbalanceAllowance {
 
 /// A move of one or more replicas of a region, which labels and space allow.
 pub(crate) struct ReplicaMove<'a> {
-    region: &'a RegionView,
+    pub region: &'a RegionView,
     goal: Vec<StoreId>,
     /// The stores that lose a replica.
     pub from: Vec<&'a StoreView>,
@@ -263,6 +262,17 @@ impl<'a> ReplicaMove<'a> {
             .or_else(|| select_store::least_leader(map, self.goal.iter().copied()));
         let leader = successor.filter(|_| !self.goal.contains(&self.region.leader_store()));
         leader.and_then(|id| load::new_stores_first(pass, map.store(id)?)).map_or(Ok(()), Err)?;
-        pass.ready(OperatorPlan::towards(self.region, &self.goal, leader).expect("a store gets a replica"), why)
+        let plan = OperatorPlan::towards(self.region, &self.goal_in_copy_order(), leader);
+        pass.ready(plan.expect("a store gets a replica"), why)
+    }
+
+    /// A move makes its copies one after the other. Concurrent moves to the same stores begin at different ones, so that none is idle.
+    fn goal_in_copy_order(&self) -> Vec<StoreId> {
+        let mut to = self.to.clone();
+        to.rotate_left(self.to[0].receiving % self.to.len());
+        to.sort_by_key(|store| store.receiving);
+        let mut next = to.iter().map(|store| store.id);
+        let is_new = |id: StoreId| self.to.iter().any(|store| store.id == id);
+        self.goal.iter().filter_map(|id| if is_new(*id) { next.next() } else { Some(*id) }).collect()
     }
 }

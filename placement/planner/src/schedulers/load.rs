@@ -258,8 +258,13 @@ fn ignores_learners(pass: &SchedulerPass, one: &LoadMove) -> bool {
 /// The plan of a move, or why it cannot start now.
 fn plan(pass: &SchedulerPass, one: &LoadMove, reason: GainRule, relieves: bool) -> Result<OperatorPlan, String> {
     let LoadMove { region, to, giver, .. } = *one;
-    let unhealthy =
-        || region.unhealthy_reason(pass.map, region.voters().count()).filter(|_| !ignores_learners(pass, one));
+    // The regions of a lost store are rebuilt sooner if all their remaining stores lead some of them.
+    let adds_sender = giver.is_none() && pass.map.gathering.yields_to_copies && region.can_lead(pass.map, to.id);
+    let unhealthy = || {
+        region
+            .unhealthy_reason(pass.map, region.voters().count())
+            .filter(|_| !adds_sender && !ignores_learners(pass, one))
+    };
     let waits = pass.blocked_reason(region).or_else(unhealthy);
     let waits =
         waits.or_else(|| (!to.is_fresh()).then(|| select_store::unresponsive_reason(to))).or_else(|| match reason {

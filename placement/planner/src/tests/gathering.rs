@@ -8,7 +8,7 @@ use braid_proto::pb::StorePace;
 use super::sim::{Sim, labels};
 use crate::schedulers::load::gathering::DAY_MS;
 use crate::schedulers::load::utilisation::MEMORY_MS;
-use crate::{OperatorPlan, PlannerConfig, ReportedLoad, SchedulerKind};
+use crate::{OperatorPlan, PlannerConfig, ReportedLoad, SchedulerKind, StoreAvailability};
 
 const REGION_BYTES: u64 = 2 << 20;
 /// Requests per second that a store could serve as a leader.
@@ -257,13 +257,50 @@ fn growing_towards_teams_copies_only_what_the_new_stores_keep() {
         (old + 1..=stores).for_each(|id| add_store(&mut cluster.sim, id, zones));
         cluster.sim.run_to_rest(2_000);
         cluster.assert_data_balanced();
-        cluster.assert_leaders_balanced();
         let map = cluster.sim.planner.map();
+        // A team leads all its regions, so the tolerances for data and for leaders add up.
+        let led: Vec<usize> = map.stores().map(|store| store.leaders.len()).collect();
+        assert!(led.iter().all(|count| count.abs_diff(240 / led.len()) <= 2), "from {old} to {stores} stores: {led:?}");
         let kept: usize = map.stores().filter(|store| store.id.0 > old).map(|store| store.replicas.len()).sum();
         assert_eq!(cluster.sim.counts.copies - copies, kept, "from {old} to {stores} stores");
         let strays = map.copysets().strays().len();
         assert!(old > 3 || strays <= 240 / 20, "from {old} to {stores} stores: {strays} regions are outside teams");
     }
+}
+
+#[test]
+fn all_stores_send_replicas_while_stores_join_or_leave_and_leaders_gather_again_afterwards() {
+    let mut cluster = Cluster::new(1, 3, None, 48);
+    for id in Vec::from_iter(cluster.sim.regions.keys().copied()) {
+        cluster.sim.change(id, |reported| reported.bytes = 300 << 20);
+    }
+    cluster.sim.copy_ms_per_mib = 30;
+    cluster.run(MODERATE, 30);
+    assert_eq!(cluster.leading(), [1]);
+    // The most stores that send at once.
+    let senders = |cluster: &mut Cluster, seconds| {
+        let second = |_| {
+            cluster.run(MODERATE / 2.0, 1);
+            cluster.sim.planner.map().stores().filter(|store| store.sending > 0).count()
+        };
+        (0..seconds).map(second).max().unwrap()
+    };
+
+    cluster.sim.add_stores(4..=6);
+    assert!(senders(&mut cluster, 30) >= 3);
+    let status = cluster.sim.status(SchedulerKind::Leaders);
+    assert!(status.contains("leaders do not gather while stores join or leave"), "{status}");
+    cluster.run(MODERATE / 2.0, 400);
+    assert_eq!(cluster.leading(), [1, 2]);
+    cluster.assert_data_balanced();
+    cluster.assert_nothing_moves(MODERATE / 2.0, 60);
+
+    cluster.sim.kill(6);
+    cluster.sim.planner.map_mut().store_mut(StoreId(6)).state = StoreAvailability::Removed;
+    assert_eq!(senders(&mut cluster, 30), 2, "both partners of the lost store");
+    cluster.run(MODERATE / 2.0, 600);
+    cluster.sim.check_replicas(3);
+    assert_eq!(cluster.leading(), [1, 2]);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Balance of bytes in a small cluster with teams: the moves that also bring a region into a team.
 //!
 //! Such a move counts only if each store that loses a replica has more than the mean, and each store that gets one has less. Balancing has
-//! to make as many copies anyway. So three stores grow to 6, 9 or 12 without a further copy, and next to no replica has to move again when
-//! leaders gather.
+//! to make as many copies anyway. So three stores grow straight into their teams, and next to no replica has to move again when leaders
+//! gather.
 
 use super::{CHECKED_MAX, is_movable};
 use crate::map::{RegionView, StoreView, around};
@@ -17,8 +17,13 @@ pub(super) fn plan(pass: &SchedulerPass, stores: &[&StoreView], tolerance: Balan
         return None;
     }
     let strays = around(teams.strays(), pass.seed()).filter_map(|id| map.region(id));
+    // A leader transfer ends in a moment. Any other move that began meanwhile would take a region out of its team.
+    let may_move = |region: &&RegionView| match &region.goal {
+        Some(goal) => goal.stores.iter().all(|store| region.voter_stores().contains(store)),
+        None => is_movable(pass, region),
+    };
     let strays: Vec<&RegionView> =
-        strays.filter(|region| is_movable(pass, region) && !region.has_only_history()).take(CHECKED_MAX).collect();
+        strays.filter(may_move).filter(|region| !region.has_only_history()).take(CHECKED_MAX).collect();
     first_ready(stores.iter().rev().flat_map(|target| {
         let goals = teams.of(target.id).flat_map(|team| strays.iter().map(move |region| (*region, team.clone())));
         let mut moves: Vec<ReplicaMove> = goals
@@ -29,7 +34,8 @@ pub(super) fn plan(pass: &SchedulerPass, stores: &[&StoreView], tolerance: Balan
         moves.sort_by(|a, b| a.to.len().cmp(&b.to.len()).then(b.balance_gain().total_cmp(&a.balance_gain())));
         moves.into_iter().filter_map(move |shift| {
             let source = shift.from.iter().find(|source| tolerance.is_exceeded(source, target))?;
-            Some(shift.plan(pass, format!("{} is fuller than {}", source.title(), target.title())))
+            let why = format!("{} is fuller than {}", source.title(), target.title());
+            Some(pass.blocked_reason(shift.region).map_or_else(|| shift.plan(pass, why), Err))
         })
     }))
 }

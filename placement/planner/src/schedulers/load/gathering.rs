@@ -9,6 +9,7 @@
 //! 3. It ends when a leading store has been busy for some seconds, or at once if its CPU is nearly saturated. Leaders are then *released*:
 //!    the ordinary balancing spreads them as fast as transfers complete.
 //! 4. Both the load and a release are remembered for ten minutes, and for a day if they recur ([`Recurrence`]).
+//! 5. Only leaders send replicas. So gathering also pauses while data is copied because a store has joined, is drained or was lost.
 //!
 //! This module only sets the state. `cost` turns it into transfers, and `schedulers::copysets` into moves of replicas.
 
@@ -35,6 +36,10 @@ const SMALL_REGIONS_MAX: usize = 256;
 const SURGE_PERCENT: f64 = 25.0;
 /// Round trips that take this much longer than twice the usual time show a congested link, or a distant store.
 const CONGESTED_MS: u32 = 20;
+/// Copies to one store with up to this many bytes together end within about a tick. They need no further senders, and delay no other move.
+pub const SMALL_COPIES_BYTES: u64 = 16 << 20;
+/// A resize has ended when there have been no larger copies for this long.
+const RESIZE_QUIET_MS: u64 = 10_000;
 /// How many stores a message names.
 const NAMED_MAX: usize = 4;
 
@@ -99,6 +104,16 @@ impl GatheringState {
             self.load.record(now_ms);
         }
     }
+
+    /// Follows the number of stores that stay, and whether a large copy is in progress.
+    fn follow_resize(&mut self, stores: usize, is_copying: bool, now_ms: u64) {
+        let has_changed = stores != std::mem::replace(&mut self.staying_stores, stores);
+        let is_resizing = has_changed || now_ms < self.resizing_until_ms;
+        if has_changed || (is_resizing && is_copying) {
+            self.resizing_until_ms = now_ms + RESIZE_QUIET_MS;
+        }
+        self.yields_to_copies = is_resizing && (is_copying || self.yields_to_copies);
+    }
 }
 
 /// Decides whether leaders gather. Call it once per tick, after `utilisation::update`. `is_paused`: `balance-leaders` is, so no leader
@@ -107,7 +122,9 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, is_paused: bool, now_
     let (mut state, ops) = (map.gathering.clone(), map.load().ops);
     let beside_sequencer = map.colocated_with_leader().filter(|_| !map.is_wide(config.replicas));
     let limits = if beside_sequencer.is_some() { SEQUENCER_LIMITS } else { LIMITS };
-    let cover = candidates(map, config, beside_sequencer, now_ms);
+    let staying: Vec<&StoreView> =
+        map.stores().filter(|store| !store.draining && !config.should_replace_store(store, now_ms)).collect();
+    let cover = candidates(map, config, beside_sequencer, &staying);
     let usable: Vec<&StoreView> = map.leading().filter(|store| cover.contains(&store.id)).collect();
     let is_small = map.regions().len() <= SMALL_REGIONS_MAX * cover.len();
 
@@ -116,6 +133,11 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, is_paused: bool, now_
         state.load.record(now_ms);
     }
     state.follow_load(ops, map.stores().count(), config, now_ms);
+    let is_copying = map.stores().any(|store| store.receiving_bytes > SMALL_COPIES_BYTES);
+    state.follow_resize(staying.len(), is_copying && map.is_wide(config.replicas), now_ms);
+    if state.is_on() && state.yields_to_copies {
+        state.releasing_until_ms = now_ms + RELEASE_MS;
+    }
     let pays = config.gather_ops > 0 && (state.load.holds(now_ms) || (is_small && beside_sequencer.is_some()));
 
     let has_traffic = ops > config.gather_ops / 2 || map.load().written >= config.hot_bytes_min;
@@ -143,7 +165,8 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, is_paused: bool, now_
     }
 
     let fits = !is_busy && (is_inherited || estimate < limits.begin) && !state.release.holds(now_ms);
-    let gathers = pays && is_possible(map, &usable) && !is_overloaded && (state.is_on() || (fits && !is_paused));
+    let may_gather = is_possible(map, &usable) && !is_overloaded && !state.yields_to_copies;
+    let gathers = pays && may_gather && (state.is_on() || (fits && !is_paused));
     if gathers && !state.is_on() {
         state.began_ms = now_ms;
     }
@@ -182,8 +205,11 @@ pub(crate) fn describe(map: &RegionMap) -> Option<String> {
     ))
 }
 
-/// Says for how long a release keeps leaders from gathering; `None` if it does not.
+/// Says that a release or a resize keeps leaders from gathering; `None` if neither does.
 pub(super) fn describe_release(map: &RegionMap, now_ms: u64) -> Option<String> {
+    if map.gathering.yields_to_copies && map.gathering.load.holds(now_ms) {
+        return Some("leaders do not gather while stores join or leave, so that more stores send replicas".to_owned());
+    }
     let minutes = map.gathering.release.left_ms(now_ms).div_ceil(60_000);
     (minutes > 0)
         .then(|| format!("leaders do not gather for at least {minutes} min, because their stores got too busy"))
@@ -194,16 +220,14 @@ fn candidates(
     map: &RegionMap,
     config: &PlannerConfig,
     beside_sequencer: Option<&StoreView>,
-    now_ms: u64,
+    staying: &[&StoreView],
 ) -> BTreeSet<StoreId> {
     if let Some(store) = beside_sequencer {
         // A new server has yet to receive its replicas.
         return BTreeSet::from_iter((2 * store.replicas.len() > map.regions().len()).then_some(store.id));
     }
-    let staying: Vec<&StoreView> =
-        map.stores().filter(|store| !store.draining && !config.should_replace_store(store, now_ms)).collect();
     let sequencer = map.colocated_with_leader().map(|store| store.id);
-    choose_cover(&staying, config.replicas, sequencer, |store| store.leader_exclusion.is_none())
+    choose_cover(staying, config.replicas, sequencer, |store| store.leader_exclusion.is_none())
 }
 
 /// Whether other stores could lead too, the CPU of these stores is known, and no administrator has given one of them a lower weight.
