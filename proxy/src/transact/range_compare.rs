@@ -10,7 +10,7 @@ use braid_world::world;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::plan::PlannedRead;
+use super::plan::{PlannedRead, ReadKind};
 use crate::context::ProxyContext;
 use crate::kv::range::next_keys;
 
@@ -56,6 +56,11 @@ async fn deciding_key_in(
         found = piece.iter().find(|kv| fails(compare, Some(*kv))).or(found.as_ref()).or(piece.first()).cloned();
     }
     Ok(found)
+}
+
+/// Whether `planned` reads the range of a compare that one of `kvs` fails. The other keys of the range cannot change that result.
+pub fn is_failed_by(planned: &PlannedRead, kvs: &[KeyValue]) -> bool {
+    matches!(&planned.kind, ReadKind::Compare(compare) if kvs.iter().any(|kv| fails(compare, Some(kv))))
 }
 
 fn fails(compare: &Compare, kv: Option<&KeyValue>) -> bool {

@@ -299,13 +299,13 @@ async fn guess_writes(context: &ProxyContext, request: &EvalRequest, plan: &TxnP
         serializable::nearest(context, request, &planned.span, timeouts).await
     });
     let Ok(responses) = try_join_all(reads).await else { return false };
-    if responses.iter().any(|response| response.more) {
-        // Reading all of it would cost more than the locks, whose regions read their own keys.
-        return true;
-    }
     let mut read_set = TxnReadSet::default();
     let max_seen = context.sequencer.max_seen_revision().1;
     for (planned, response) in plan.reads.iter().zip(responses) {
+        if response.more && !range_compare::is_failed_by(planned, &response.kvs) {
+            // Reading all of it would cost more than the locks, whose regions read their own keys.
+            return true;
+        }
         read_set.add(planned, response.kvs, response.count);
     }
     let bound = ReadBound { revision: max_seen, compacted: 0 };
