@@ -7,7 +7,8 @@
 //! 3. If the peers are neither those before nor those after the step, something else has changed them, and the operator fails. It also
 //!    fails if the range has changed, unless the region is to be split at a key that it still contains, and if a step makes no progress
 //!    for too long (`stall`). What an operator leaves behind, such as a learner or an extra voter, is repaired by the next plan.
-//! 4. A move waits for stores that restart. An operator that has no finished copy to lose is cancelled if its target is unavailable.
+//! 4. A move waits for stores that restart. An operator that has no finished copy to lose is cancelled if its target is unavailable. A merge
+//!    ends if one of its stores is lost.
 //!
 //! An order is held back while it would leave the region without a quorum of healthy voters. The operator is cancelled if an order
 //! would make the quorum depend on stores that are removed or leaving (`store_removal`).
@@ -326,6 +327,12 @@ impl Operator {
             return OperatorAction::Failed(format!("no progress for {} s: {step}{waited}", timeout_ms / 1_000));
         }
         let is_lost = |id: &StoreId| map.store(*id).is_none_or(|store| config.should_replace_store(store, now_ms));
+        // A merge needs all replicas of its target. No repair can start on either region while it waits for them.
+        if self.plan.with.is_some()
+            && let Some(store) = self.plan.goal.stores.iter().copied().find(is_lost)
+        {
+            return self.abort(format!("{} was lost: merge the regions after their repair", map.title(store)));
+        }
         let lost = self
             .plan
             .promoted()

@@ -212,6 +212,17 @@ fn schedule_waits_for_a_frozen_region_to_be_merged() {
     assert_eq!(late, "failed: not done in 60 s: merge into r8 (r7 is frozen, and not merged yet)");
 }
 
+#[test]
+fn schedule_ends_a_merge_that_would_hold_up_a_repair() {
+    let mut bench = Bench::with(|region, map| OperatorPlan::merge(region, map.region(RegionId(8)).unwrap()));
+    let mut silent = reported(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
+    silent.down = vec![PeerId(13)];
+    bench.map.store_mut(StoreId(3)).state = crate::StoreAvailability::Down { since_ms: 0 };
+    assert_eq!(ordered(&bench.report(silent, 10)), "wait", "s3 may be restarting");
+    bench.config.replaced_stores.replaced.insert(StoreId(3), StoreId(4));
+    assert_eq!(ordered(&bench.check(20)), "failed: s3 was lost: merge the regions after their repair");
+}
+
 /// After the freeze, the next version means that the merge was cancelled: the region is no longer frozen, and the plan still applies.
 #[test]
 fn schedule_merges_a_region_that_was_thawed_since_it_was_planned() {
