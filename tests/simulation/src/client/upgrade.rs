@@ -42,7 +42,7 @@ impl SimSetup {
     pub fn upgrades(&self) -> bool {
         let has_only_client = self.rights || self.reuses_ids || !self.disks.is_empty();
         let is_special = has_only_client || self.flood.is_some() || self.scenario.is_some() || self.workday.is_some();
-        self.seed > RECORDED_SEEDS && self.seed % 4 == 1 && !is_special
+        self.seed > RECORDED_SEEDS && self.seed % 4 == 1 && !is_special && !self.disaster
     }
 
     pub(crate) fn first_version(&self) -> ClusterVersion {
