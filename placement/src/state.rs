@@ -171,7 +171,7 @@ impl PlacementState {
         &self.quotas
     }
 
-    /// The holds on history. Some may have expired ([`crate::backup_state`]).
+    /// The holds on history. Some may have expired (`crate::backup_state`).
     pub fn holds(&self) -> &[HistoryHold] {
         &self.holds
     }

@@ -23,7 +23,7 @@
 //! | `a`, `o`, `u`            | see `braid_auth`   | roles and users                                |
 //!
 //! Ids are big-endian. Only `j` and rows of quotas, proxies, roles and users are ever deleted. A cluster of version 0.6 has fewer rows
-//! ([`super::old_forms`]). New keys sort after `c`, so that an older release reads the format first, and says what is wrong.
+//! (`super::old_forms`). New keys sort after `c`, so that an older release reads the format first, and says what is wrong.
 
 use std::collections::BTreeMap;
 

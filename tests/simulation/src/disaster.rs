@@ -5,13 +5,13 @@
 //!      └──► the source's histories ──────────────────── compared once the target opens ─────────────────────────┘
 //! ```
 //!
-//! The [`operator`] fills the target once or twice, and deals [`faults`] meanwhile. These things must hold:
+//! The `operator` fills the target once or twice, and deals `faults` meanwhile. These things must hold:
 //!
-//! 1. A cluster that opens equals its source at the revision that the command has named ([`opened`]).
-//! 2. A closed cluster gives no client any data ([`probes`]).
-//! 3. No revision is reused, and no revoked token works again ([`opened`], [`source_faults`]).
-//! 4. A watch never continues across lost writes ([`watch`]).
-//! 5. Once the faults end, a standby catches up or says why it cannot, and its `health` is true ([`standby`]).
+//! 1. A cluster that opens equals its source at the revision that the command has named (`opened`).
+//! 2. A closed cluster gives no client any data (`probes`).
+//! 3. No revision is reused, and no revoked token works again (`opened`, `source_faults`).
+//! 4. A watch never continues across lost writes (`watch`).
+//! 5. Once the faults end, a standby catches up or says why it cannot, and its `health` is true (`standby`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

@@ -262,7 +262,7 @@ impl RegionMap {
     /// How close together stores are. Lower is better.
     ///
     /// There is one byte for each location label, widest domain first, with the number of pairs of stores that may share this domain. A
-    /// store without a label may share it with every other store. The highest byte is [`Self::machine_excess`].
+    /// store without a label may share it with every other store. The highest byte is `machine_excess`.
     pub fn crowding(&self, stores: &[StoreId]) -> u64 {
         let locations: Vec<&[Option<u64>]> = stores.iter().map(|id| self.location(*id)).collect();
         let mut sum = self.machine_excess(&locations) << MACHINE_SHIFT;
