@@ -30,8 +30,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use crate::api::etcdctl::Etcdctl;
-use crate::backups::point_in_time::{command, says};
+use crate::backups::point_in_time::{command, command_outcome, says};
 use crate::harness::{TestCluster, WAIT_TIMEOUT, http_get, spec, texts, wait_for};
+use crate::upgrade::fixtures::{self, ROOT};
 
 /// Waits until a server that was restarted answers `etcdctl endpoint health`, which works during a restore.
 pub fn wait_until_probed(server: &Etcdctl) {
@@ -301,6 +302,45 @@ fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
     });
     says(&mut command(&["restore", &dest, "--offline", "--user=root:new", "--endpoints", &url]));
     assert_eq!(Etcdctl::of(&standby).lines(&["--user=root:new", "get", "key", "--print-value-only"]), ["new"]);
+}
+
+#[test]
+fn standby_loads_a_backup_by_0_6_with_users_only_after_it_has_authentication() {
+    let (mut primary, standby) = (fixtures::open("0.6.0", "primary"), TestCluster::dev(&[]));
+    let (dest, url) = (primary.path("backups"), &standby.endpoints[0]);
+    let health_says = |text: &str| {
+        wait_for(text, || {
+            String::from_utf8_lossy(&standby.admin_output(&[ROOT, "health"]).stdout).contains(text).then_some(())
+        });
+    };
+    let follow = || {
+        let args = texts(&["restore", &dest, "--follow", "--endpoints", url]);
+        ChildProcess::start(spec(Path::new(&standby.path("")), "follow", args)).expect("it starts")
+    };
+    let mut follower = follow();
+    health_says("would hold its keys without authentication");
+    assert!(!follower.log_tail(200).contains("loading"), "{}", follower.log_tail(200));
+    follower.kill().expect("it can be killed");
+    let (is_promoted, said) = command_outcome(&mut command(&["restore", &dest, "--endpoints", url]));
+    assert!(!is_promoted && said.contains("restore the backups into empty data directories"), "{said}");
+
+    fixtures::upgrade(&mut primary, "finalize");
+    Etcdctl::of(&primary).lines(&[ROOT, "put", "later", "value"]);
+    says(&mut command(&["backup", "create", &dest, ROOT, "--endpoints", &primary.endpoints[0]]));
+    // The changes of the new backup are damaged, so that the standby gets no further than the full backup by 0.6.0.
+    let entries = |directory: &Path| directory.read_dir().expect("it exists").map(|it| it.expect("an entry").path());
+    let backups = entries(Path::new(&dest)).flat_map(|cluster| entries(&cluster)).filter(|path| path.is_dir());
+    let mut files = backups.flat_map(|backup| entries(&backup));
+    let changes = files.find(|file| file.to_string_lossy().contains("/changes")).expect("an incremental backup");
+    let damaged: Vec<u8> = std::fs::read(&changes).expect("it exists").iter().map(|byte| !byte).collect();
+    std::fs::write(&changes, damaged).expect("it is writable");
+    let follower = follow();
+    wait_for("the full backup to be loaded", || {
+        follower.log_tail(200).contains("promote the standby with --revision").then_some(())
+    });
+    let refused = standby.admin_output(&["store", "list"]);
+    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--user"), "{refused:?}");
+    assert!(standby.admin_output(&[ROOT, "store", "list"]).status.success());
 }
 
 #[test]

@@ -176,7 +176,8 @@ async fn look_for_source(unknown: &RestoreTarget, args: &RestoreArgs) -> Result<
         "{} has the backups of this cluster itself: --endpoints must name the standby, not the source",
         destination.display_name()
     );
-    Ok(Ok(StandbySource { destination, cluster, is_chosen: args.cluster.is_some(), accepted_loss: args.accept_loss }))
+    let (is_chosen, accepted_loss) = (args.cluster.is_some(), args.accept_loss);
+    Ok(Ok(StandbySource { destination, cluster, is_chosen, accepted_loss, is_promotion: false }))
 }
 
 pub(super) async fn report(target: &RestoreTarget, recoveries: u32, finding: Finding) -> Result<()> {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use super::{Round, progress_of};
+use super::{Round, Shortfall, progress_of};
 use crate::backup::metadata;
 use crate::backup::point_in_time::RestoredMetadata;
 use crate::restore::load::source_root;
@@ -44,6 +44,43 @@ impl Round<'_> {
         Ok(())
     }
 
+    /// Makes sure that the standby gets authentication before it loads the backup that `others` belong to. If that backup has
+    /// authentication but no secret, the secret and the user root are read from the newest backup.
+    ///
+    /// # Errors
+    /// The newest backup has no secret either, because a release before 0.7.0 has made it.
+    pub(super) async fn protect(&mut self, others: &RestoredMetadata) -> Result<()> {
+        let has_auth = |others: &RestoredMetadata| source_root(&others.users.users, 0).user.is_some();
+        // The promotion of a loaded standby enables authentication at once, and must not wait for a source that may be lost.
+        let is_about_to_open = self.source.is_promotion && self.progress().revision > 0;
+        if self.target.has_secret() || !has_auth(others) || is_about_to_open {
+            return Ok(());
+        }
+        let newest = self.newest()?;
+        let latest = match self.manifest(newest).await? {
+            Some(manifest) => self.read_metadata(newest, &manifest, newest.revision).await?,
+            None => None,
+        };
+        let latest = latest.as_ref().unwrap_or(others);
+        // Gate::Since0_7: a site below cluster version 0.7 has open peer ports anyway. The standby closes by itself once both have risen.
+        if self.target.has_secret()
+            || !has_auth(latest)
+            || latest.auth_revision > 0
+            || !self.target.last_restore().await?.stores_metadata
+        {
+            return Ok(());
+        }
+        let without_source = match self.progress().revision {
+            0 => "restore the backups into empty data directories, without --follow",
+            _ => "promote the standby, which loads these backups",
+        };
+        bail!(Shortfall(format!(
+            "{} has users, but a release before 0.7.0 has made it, so the standby would hold its keys without authentication: \
+             upgrade the source and its backup jobs, and make a new backup; if the source is lost, {without_source}",
+            self.shown(newest)
+        )))
+    }
+
     /// Those that the backup `name` has for `revision`; `None` if it is broken.
     pub(super) async fn read_metadata(
         &mut self,
@@ -56,8 +93,9 @@ impl Round<'_> {
             Some(Ok(file)) => {
                 self.target.use_secret(&file.standby_secret);
                 // A backup without the secret is older than the source's authentication, or than its upgrade.
-                let root = (!file.standby_secret.is_empty()).then(|| source_root(&file.users, name.time));
-                self.target.root.replace(root);
+                if !file.standby_secret.is_empty() {
+                    self.target.root.replace(Some(source_root(&file.users, name.time)));
+                }
                 RestoredMetadata::within((name, manifest.clone(), file), revision).map(Some)
             }
             Some(Err(why)) => {

@@ -85,6 +85,7 @@ impl Promotion<'_> {
             cluster: self.cluster,
             is_chosen: cluster.is_some(),
             accepted_loss: *accept_loss,
+            is_promotion: true,
         })
     }
 
