@@ -304,43 +304,68 @@ fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
     assert_eq!(Etcdctl::of(&standby).lines(&["--user=root:new", "get", "key", "--print-value-only"]), ["new"]);
 }
 
-#[test]
-fn standby_loads_a_backup_by_0_6_with_users_only_after_it_has_authentication() {
-    let (mut primary, standby) = (fixtures::open("0.6.0", "primary"), TestCluster::dev(&[]));
-    let (dest, url) = (primary.path("backups"), &standby.endpoints[0]);
-    let health_says = |text: &str| {
-        wait_for(text, || {
-            String::from_utf8_lossy(&standby.admin_output(&[ROOT, "health"]).stdout).contains(text).then_some(())
-        });
-    };
-    let follow = || {
-        let args = texts(&["restore", &dest, "--follow", "--endpoints", url]);
-        ChildProcess::start(spec(Path::new(&standby.path("")), "follow", args)).expect("it starts")
-    };
-    let mut follower = follow();
-    health_says("would hold its keys without authentication");
-    assert!(!follower.log_tail(200).contains("loading"), "{}", follower.log_tail(200));
-    follower.kill().expect("it can be killed");
-    let (is_promoted, said) = command_outcome(&mut command(&["restore", &dest, "--endpoints", url]));
-    assert!(!is_promoted && said.contains("restore the backups into empty data directories"), "{said}");
+fn start_follower(standby: &TestCluster, dest: &str) -> ChildProcess {
+    let args = texts(&["restore", dest, "--follow", "--endpoints", &standby.endpoints[0]]);
+    ChildProcess::start(spec(Path::new(&standby.path("")), "follow", args)).expect("it starts")
+}
 
-    fixtures::upgrade(&mut primary, "finalize");
-    Etcdctl::of(&primary).lines(&[ROOT, "put", "later", "value"]);
-    says(&mut command(&["backup", "create", &dest, ROOT, "--endpoints", &primary.endpoints[0]]));
-    // The changes of the new backup are damaged, so that the standby gets no further than the full backup by 0.6.0.
+/// Damages the changes of the incremental backups, so that the standby gets no further than the full backup.
+fn must_have_authentication_after_the_full_backup(standby: &TestCluster, dest: &str) {
     let entries = |directory: &Path| directory.read_dir().expect("it exists").map(|it| it.expect("an entry").path());
-    let backups = entries(Path::new(&dest)).flat_map(|cluster| entries(&cluster)).filter(|path| path.is_dir());
-    let mut files = backups.flat_map(|backup| entries(&backup));
-    let changes = files.find(|file| file.to_string_lossy().contains("/changes")).expect("an incremental backup");
-    let damaged: Vec<u8> = std::fs::read(&changes).expect("it exists").iter().map(|byte| !byte).collect();
-    std::fs::write(&changes, damaged).expect("it is writable");
-    let follower = follow();
+    let backups = entries(Path::new(dest)).flat_map(|cluster| entries(&cluster)).filter(|path| path.is_dir());
+    let files = backups.flat_map(|backup| entries(&backup));
+    for changes in files.filter(|file| file.to_string_lossy().contains("/changes")) {
+        let damaged: Vec<u8> = std::fs::read(&changes).expect("it exists").iter().map(|byte| !byte).collect();
+        std::fs::write(&changes, damaged).expect("it is writable");
+    }
+    let follower = start_follower(standby, dest);
     wait_for("the full backup to be loaded", || {
         follower.log_tail(200).contains("promote the standby with --revision").then_some(())
     });
     let refused = standby.admin_output(&["store", "list"]);
     assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--user"), "{refused:?}");
     assert!(standby.admin_output(&[ROOT, "store", "list"]).status.success());
+}
+
+#[test]
+fn standby_loads_a_backup_by_0_6_with_users_only_after_it_has_authentication() {
+    const REFUSAL: &str = "would hold its keys without authentication";
+    let (mut primary, standby) = (fixtures::open("0.6.0", "primary"), TestCluster::dev(&[]));
+    let dest = primary.path("backups");
+    let back_up = |primary: &TestCluster| {
+        Etcdctl::of(primary).lines(&[ROOT, "put", "later", "value"]);
+        says(&mut command(&["backup", "create", &dest, ROOT, "--endpoints", &primary.endpoints[0]]));
+    };
+    let mut follower = start_follower(&standby, &dest);
+    wait_for("health to report the refusal", || {
+        String::from_utf8_lossy(&standby.admin_output(&["health"]).stdout).contains(REFUSAL).then_some(())
+    });
+    assert!(!follower.log_tail(200).contains("loading"), "{}", follower.log_tail(200));
+    follower.kill().expect("it can be killed");
+
+    // Below cluster version 0.7, a backup by this release lacks the secret too.
+    fixtures::upgrade(&mut primary, "status");
+    back_up(&primary);
+    let (is_promoted, said) = command_outcome(&mut command(&["restore", &dest, "--endpoints", &standby.endpoints[0]]));
+    assert!(!is_promoted && said.contains(REFUSAL) && said.contains("into empty data directories"), "{said}");
+
+    fixtures::upgrade(&mut primary, "finalize");
+    back_up(&primary);
+    must_have_authentication_after_the_full_backup(&standby, &dest);
+}
+
+#[test]
+fn standby_has_authentication_while_it_loads_a_backup_from_before_auth_enable() {
+    let [primary, standby] = [(); 2].map(|()| TestCluster::dev(&["--bcrypt-cost", "4"]));
+    let (server, dest) = (Etcdctl::of(&primary), primary.path("backups"));
+    let create = ["backup", "create", &dest, "--endpoints", &primary.endpoints[0]];
+    server.put("key", "value");
+    says(&mut command(&create));
+    for words in ["put key later", "user add root:secret", "user grant-role root root", "auth enable"] {
+        server.lines(&words.split(' ').collect::<Vec<_>>());
+    }
+    says(command(&create).arg(ROOT));
+    must_have_authentication_after_the_full_backup(&standby, &dest);
 }
 
 #[test]

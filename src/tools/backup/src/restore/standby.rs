@@ -218,7 +218,7 @@ impl<'r> Round<'r> {
         let (last, manifest) = links.last().expect("a step has a backup").clone();
         let revision = last.revision.min(until);
         let Some(others) = self.read_metadata(last, &manifest, revision).await? else { return Ok(()) };
-        self.protect(&others).await?;
+        self.protect(last, &others).await?;
         let names: Vec<BackupName> = links.iter().map(|(name, _)| *name).collect();
         let chain = ChainReader::of_links(self.source.destination.clone(), links, revision);
         let done = RestoreProgress { history_id, marks: manifest.marks.to_wire(), ..self.progress() };
@@ -322,7 +322,7 @@ impl<'r> Round<'r> {
                 continue;
             }
             let Some(others) = self.read_metadata(name, &manifest, name.revision).await? else { continue };
-            self.protect(&others).await?;
+            self.protect(name, &others).await?;
             let stored = Some(self.to_store(&others, name, name.revision));
             let done = RestoreProgress { history_id, marks: manifest.marks.to_wire(), ..done };
             self.target.send_with_metadata(&mut 1, RestorePart::default(), done, stored).await?;

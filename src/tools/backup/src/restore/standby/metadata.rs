@@ -19,6 +19,10 @@ pub fn exact(checkpoint: &RestoreCheckpoint) -> Option<&StandbyMetadata> {
     checkpoint.metadata.as_ref().filter(|stored| stored.revision == revision && stored.time > 0)
 }
 
+fn has_auth(others: &RestoredMetadata) -> bool {
+    source_root(&others.users.users, 0).user.is_some()
+}
+
 impl Round<'_> {
     /// Whether the standby has those of the backup `name`, or later ones.
     pub(super) fn has_metadata_of(&self, name: BackupName) -> bool {
@@ -44,41 +48,53 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Makes sure that the standby gets authentication before it loads the backup that `others` belong to. If that backup has
-    /// authentication but no secret, the secret and the user root are read from the newest backup.
+    /// Makes sure that the standby gets its source's authentication before it loads the backup `name`, which has `others`. That backup may
+    /// be older than the secret, or than the authentication, so the newest intact backup decides.
     ///
     /// # Errors
-    /// The newest backup has no secret either, because a release before 0.7.0 has made it.
-    pub(super) async fn protect(&mut self, others: &RestoredMetadata) -> Result<()> {
-        let has_auth = |others: &RestoredMetadata| source_root(&others.users.users, 0).user.is_some();
+    /// The source has authentication, but its backups lack the secret.
+    pub(super) async fn protect(&mut self, name: BackupName, others: &RestoredMetadata) -> Result<()> {
+        let is_loaded = self.progress().revision > 0;
         // The promotion of a loaded standby enables authentication at once, and must not wait for a source that may be lost.
-        let is_about_to_open = self.source.is_promotion && self.progress().revision > 0;
-        if self.target.has_secret() || !has_auth(others) || is_about_to_open {
+        if self.target.has_secret() || is_loaded && (self.source.is_promotion || !has_auth(others)) {
             return Ok(());
         }
-        let newest = self.newest()?;
-        let latest = match self.manifest(newest).await? {
-            Some(manifest) => self.read_metadata(newest, &manifest, newest.revision).await?,
-            None => None,
-        };
-        let latest = latest.as_ref().unwrap_or(others);
-        // Gate::Since0_7: a site below cluster version 0.7 has open peer ports anyway. The standby closes by itself once both have risen.
+        let later = self.newest_metadata_after(name).await?;
+        let (name, latest) = later.as_ref().map_or((name, others), |(name, latest)| (*name, latest));
+        // Gate::Since0_7: a running standby keeps following while a site awaits the rise of its cluster version, and has open peer ports
+        // anyway. The backups then gain the secret by themselves, unless they are by 0.6.0 and so lack an auth revision too.
         if self.target.has_secret()
             || !has_auth(latest)
-            || latest.auth_revision > 0
+            || is_loaded && latest.auth_revision > 0
             || !self.target.last_restore().await?.stores_metadata
         {
             return Ok(());
         }
-        let without_source = match self.progress().revision {
-            0 => "restore the backups into empty data directories, without --follow",
-            _ => "promote the standby, which loads these backups",
+        let without_source = match is_loaded {
+            true => "promote the standby, which loads these backups",
+            false => "restore the backups into empty data directories, without --follow",
         };
         bail!(Shortfall(format!(
-            "{} has users, but a release before 0.7.0 has made it, so the standby would hold its keys without authentication: \
-             upgrade the source and its backup jobs, and make a new backup; if the source is lost, {without_source}",
-            self.shown(newest)
+            "{} has users but no secret for a standby, so the standby would hold its keys without authentication: upgrade the \
+             source and its backup jobs to 0.7.0 or later, finalize the upgrade, and make a new backup; if the source is lost, \
+             {without_source}",
+            self.shown(name)
         )))
+    }
+
+    /// Those of the newest intact backup, if that is later than the backup `name`.
+    async fn newest_metadata_after(&mut self, name: BackupName) -> Result<Option<(BackupName, RestoredMetadata)>> {
+        let mut later = self.finished();
+        later.retain(|other| other.end().order() > name.end().order());
+        later.sort_by_key(|other| other.end().order());
+        while let Some(newest) = later.pop() {
+            if let Some(manifest) = self.manifest(newest).await?
+                && let Some(others) = self.read_metadata(newest, &manifest, newest.revision).await?
+            {
+                return Ok(Some((newest, others)));
+            }
+        }
+        Ok(None)
     }
 
     /// Those that the backup `name` has for `revision`; `None` if it is broken.
