@@ -77,7 +77,7 @@ def steps(gigabytes: int, is_quick: bool) -> list[Step]:
         # As many keys for its memory as sizing.md allows.
         Step(
             "many-keys",
-            6,
+            9,
             "run overwrite",
             "--servers 1 --memory-mib 512 --keys 25000000 --value-bytes 72 --compressible-percent 50 --retention 30s "
             "--phases updates:30s,gets:15s",
@@ -274,5 +274,5 @@ if __name__ == "__main__":
         main()
     except KeyboardInterrupt:
         sys.exit("figures: interrupted; the same command continues with the unfinished steps")
-    except (OSError, subprocess.CalledProcessError, tables.MarkerError) as error:
+    except (OSError, subprocess.CalledProcessError, tables.FigureError) as error:
         sys.exit(f"figures: {error}")

@@ -5,7 +5,7 @@ import statistics
 import textwrap
 from collections.abc import Callable
 
-from tables import Json, ScalingRuns, measured_build, number, paragraph, reports_of, table, wrap_command
+from tables import FigureError, Json, ScalingRuns, measured_build, number, paragraph, reports_of, table, wrap_command
 
 BENCHMARKS = "docs/benchmarks.md"
 
@@ -14,6 +14,13 @@ def medians(step: Json, row_name: str, field: str) -> list[float]:
     """Of braid and of etcd, in a step of `loadtest compare`."""
     row = next(row for row in step["report"]["rows"] if row["row"] == row_name)
     return [side[field] for side in row["medians"]]
+
+
+def some(values: list[float]) -> list[float]:
+    """Fails if the valid rounds of the scaling model have left no value."""
+    if not values:
+        raise FigureError("a figure of the scaling model has no valid round: stop other work, and run the step `scaling` again")
+    return values
 
 
 def performance(setup: Json, finished: dict[str, Json]) -> str:
@@ -41,7 +48,7 @@ def performance(setup: Json, finished: dict[str, Json]) -> str:
         f"that compress to a third, and 150 requests per second, three stores joined three in {number(join['seconds'])} s. A standby then "
         f"lagged by at most {number(large['standby']['lag_max_seconds'])} s while 150 keys a second were overwritten.",
         f"In a [model]({BENCHMARKS}#scaling) that gives every process 8 cores by time dilation, {runs.many} stores serve at least "
-        f"{number(min(runs.ratios('put')))} times the puts and {number(min(runs.ratios('get')))} times the gets of {runs.few}, "
+        f"{number(min(some(runs.ratios('put'))))} times the puts and {number(min(some(runs.ratios('get'))))} times the gets of {runs.few}, "
         "with proxies in proportion. The exact ratios depend on the dilation.",
     ]
     intro = paragraph(
@@ -57,7 +64,7 @@ def throughput(setup: Json, finished: dict[str, Json]) -> str:
     sizes = [runs.few, runs.many]
 
     def rate(role: str, stores: int, operation: str) -> str:
-        micros = statistics.median(runs.values(stores, runs.lowest_dilation(stores), f"µs of {role}' CPU for a {operation}"))
+        micros = statistics.median(some(runs.values(stores, runs.lowest_dilation(stores), f"µs of {role}' CPU for a {operation}")))
         return number(float(f"{8e6 / micros:.2g}"))
 
     lines = [

@@ -21,8 +21,8 @@ PHASES = {
 }
 
 
-class MarkerError(Exception):
-    pass
+class FigureError(Exception):
+    """A page cannot be written. The text says what to do."""
 
 
 def number(value: float | None) -> str:
@@ -92,7 +92,7 @@ def above_memory(reports: list[Json]) -> str:
 
 
 class ScalingRuns:
-    """The rounds of several runs of `run growth`, for the smallest and the largest cluster."""
+    """The rounds of several runs of `run growth`, for the smallest and the largest cluster. Invalid rounds count in no figure."""
 
     def __init__(self, reports: list[Json]) -> None:
         self.rows = [row for report in reports for row in report]
@@ -106,7 +106,8 @@ class ScalingRuns:
 
     def values(self, stores: int, dilation: int, name: str) -> list[float]:
         rows = (row for row in self.rows if (row["stores"], row["model"]["dilation"]) == (stores, dilation))
-        return [figure["value"] for row in rows for figure in row["figures"] if figure["name"] == name]
+        valid = (row for row in rows if not row["model"]["invalid"])
+        return [figure["value"] for row in valid for figure in row["figures"] if figure["name"] == name]
 
     def comparisons(self, name: str) -> dict[tuple[int, int], tuple[list[float], list[float]]]:
         """A figure's rounds on both clusters, by their dilations: first the lowest of each, then each that both have."""
@@ -145,18 +146,14 @@ def scaling(reports: list[Json]) -> str:
     for name in operations:
         for role in ["stores", "proxies"]:
             body += lines(f"CPU of {role} for a {name}, µs", f"µs of {role}' CPU for a {name}")[:1]
+    invalid = sum(bool(row["model"]["invalid"]) for row in runs.rows)
+    left_out = f" The table leaves out {invalid} of {len(runs.rows)} rounds, which were [invalid](loadtest.md#run-growth)." if invalid else ""
     summary = paragraph(
         f"Depending on the dilation, {runs.many} stores serve {ratio_range('put')} times the puts and {ratio_range('get')} times the gets "
-        f"of {runs.few}."
+        f"of {runs.few}.{left_out}"
     )
-    invalid = [
-        f"- A round of {row['measured'][0]['report']['workload']}s on {row['stores']} stores with a dilation of "
-        f"{row['model']['dilation']} is invalid: {row['model']['invalid']}."
-        for row in runs.rows
-        if row["model"]["invalid"]
-    ]
     titles = ["Stores + proxies", "Dilation", *(f"{size} + {2 * size // 3}" for size in (runs.few, runs.many)), "Times"]
-    return "\n".join([table(titles, body), "", summary, "", *invalid]).strip()
+    return f"{table(titles, body)}\n\n{summary}"
 
 
 def restarts(reports: list[str]) -> str:
@@ -305,6 +302,6 @@ def fill(page: str, rendered: dict[str, str]) -> str:
         before, _, rest = page.partition(start)
         _, found, after = rest.partition(end)
         if not found:
-            raise MarkerError(f"the page has no place for a table: add the lines {start} and {end}")
+            raise FigureError(f"the page has no place for a table: add the lines {start} and {end}")
         page = f"{before}{start}\n\n{block}\n\n{end}{after}"
     return page

@@ -98,6 +98,15 @@ class TablesTest(unittest.TestCase):
         for name, step in SCALING.items():
             self.assertIn("scaling", tables.blocks(SETUP, {name: step}), "one step is enough for a preview")
 
+    def test_invalid_rounds_count_in_no_figure(self):
+        scaling = growth((3, 30, 150e3, 400e3), (24, 240, 900e3, 2e6), (24, 240, 9e6, 9e6))
+        scaling["report"][2]["model"]["invalid"] = "the machine was saturated"
+        block = " ".join(tables.blocks(SETUP, {"scaling": scaling})["scaling"].split())
+        self.assertIn("serve 6.0 times the puts and 5.0 times the gets of 3. The table leaves out 1 of 3 rounds", block)
+        scaling["report"][0]["model"]["invalid"] = "the machine was saturated"
+        with self.assertRaisesRegex(tables.FigureError, "no valid round"):
+            SUMMARIES["docs/operations/sizing.md"]["throughput"](SETUP, all_steps() | {"scaling": scaling})
+
     def test_other_pages_claim_only_what_every_comparison_supports(self):
         finished = all_steps()
         self.assertLessEqual(set(finished), {step.name for step in steps(15, is_quick=False)})
@@ -115,7 +124,7 @@ class TablesTest(unittest.TestCase):
     def test_only_the_text_between_markers_is_replaced(self):
         page = "Before\n<!-- figures: a -->\n\n{}\n\n<!-- end of figures: a -->\nAfter\n"
         self.assertEqual(tables.fill(page.format("old"), {"a": "new \\\n line"}), page.format("new \\\n line"))
-        with self.assertRaisesRegex(tables.MarkerError, "figures: b"):
+        with self.assertRaisesRegex(tables.FigureError, "figures: b"):
             tables.fill(page, {"b": "new"})
 
     def test_the_pages_have_a_place_for_every_block(self):
