@@ -137,7 +137,7 @@ fn why_invalid(usage: &ClusterActivity, real_cores: f64, machine_cores: u32) -> 
         ));
     }
     let busiest = usage.busiest_cores("");
-    (busiest > f64::from(CORES)).then(|| format!("a process used {busiest:.1} cores, but has only {CORES}"))
+    (busiest > f64::from(CORES)).then(|| format!("a process used {busiest:.3} cores, but has only {CORES}"))
 }
 
 #[cfg(test)]
