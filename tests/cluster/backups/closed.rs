@@ -304,6 +304,8 @@ fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
     assert_eq!(Etcdctl::of(&standby).lines(&["--user=root:new", "get", "key", "--print-value-only"]), ["new"]);
 }
 
+const REFUSAL: &str = "would hold its keys without authentication";
+
 fn start_follower(standby: &TestCluster, dest: &str) -> ChildProcess {
     let args = texts(&["restore", dest, "--follow", "--endpoints", &standby.endpoints[0]]);
     ChildProcess::start(spec(Path::new(&standby.path("")), "follow", args)).expect("it starts")
@@ -329,7 +331,6 @@ fn must_have_authentication_after_the_full_backup(standby: &TestCluster, dest: &
 
 #[test]
 fn standby_loads_a_backup_by_0_6_with_users_only_after_it_has_authentication() {
-    const REFUSAL: &str = "would hold its keys without authentication";
     let (mut primary, standby) = (fixtures::open("0.6.0", "primary"), TestCluster::dev(&[]));
     let dest = primary.path("backups");
     let back_up = |primary: &TestCluster| {
@@ -352,6 +353,20 @@ fn standby_loads_a_backup_by_0_6_with_users_only_after_it_has_authentication() {
     fixtures::upgrade(&mut primary, "finalize");
     back_up(&primary);
     must_have_authentication_after_the_full_backup(&standby, &dest);
+}
+
+#[test]
+fn upgraded_standby_loads_no_more_backups_by_0_6_with_users_but_can_be_promoted() {
+    let mut standby = fixtures::open("0.6.0", "standby");
+    let dest = standby.path("backups");
+    fixtures::upgrade(&mut standby, "finalize");
+    let follower = start_follower(&standby, &dest);
+    wait_for("the refusal", || follower.log_tail(200).contains(REFUSAL).then_some(()));
+    assert!(follower.log_tail(200).contains("promote the standby, which loads these backups"));
+    says(&mut command(&["restore", &dest, "--endpoints", &standby.endpoints[0]]));
+    let server = Etcdctl::of(&standby);
+    assert!(!server.output(&["get", "a"], b"").status.success(), "the promoted standby needs a login");
+    assert!(server.lines(&[ROOT, "user", "list"]).contains(&"root".to_owned()));
 }
 
 #[test]
