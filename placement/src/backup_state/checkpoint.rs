@@ -97,7 +97,7 @@ pub fn report(checkpoint: &mut RestoreCheckpoint, report: StandbyReport, now_ms:
         {
             (standby.revision, standby.backup_time) = (synced.revision, synced.backup_time);
             standby.synced_ms = now_ms.saturating_sub(synced.age_ms);
-            standby.next_within_ms = synced.next_within_ms;
+            (standby.next_within_ms, standby.is_scheduled) = (synced.next_within_ms, synced.is_scheduled);
             // If the source's clock is ahead, the point still begins to age now.
             if std::mem::replace(&mut standby.reported_point, synced.recovery_point) != synced.recovery_point {
                 standby.recovery_point = synced.recovery_point.clamp(0, (now_ms / 1_000) as i64);

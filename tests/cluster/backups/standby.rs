@@ -1,6 +1,7 @@
 //! A standby follows the backups of another cluster through kills, `prune` and gaps, and is promoted.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -83,6 +84,15 @@ impl Sites {
             let request = LoadRestoreRequest { source, part: Some(part), progress, ..Default::default() };
             client.load_restore(request).await.expect("it is taken");
         });
+    }
+
+    /// The interval after which the standby expects the next backup.
+    fn expected_interval(&self) -> Option<Duration> {
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+            let mut client = RestorationClient::connect(self.standby.endpoints[0].clone()).await.expect("a connection");
+            let last = client.get_restore(GetRestoreRequest {}).await.expect("a response").into_inner();
+            last.checkpoint?.standby?.next_within_ms.map(Duration::from_millis)
+        })
     }
 
     fn health_says(&mut self, text: &str) {
@@ -352,4 +362,31 @@ fn emptied_standby_is_filled_again_by_the_running_command() {
     sites.back_up(&[]);
     sites.reaches(3);
     assert!(sites.promote(&["--offline"]).contains("restored 2 keys"));
+}
+
+#[test]
+fn standby_expects_backups_until_forget_also_if_the_schedule_file_is_lost() {
+    let (mut sites, hour) = (Sites::start(), Some(Duration::from_secs(3_600)));
+    let old = Etcdctl::of(&sites.primary);
+    old.put("key", "1");
+    sites.back_up(&["--next-within", "1h"]);
+    wait_for("the standby to read the schedule", || (sites.expected_interval() == hour).then_some(()));
+
+    sites.follow.kill().expect("it can be killed");
+    fs::remove_file(sites.newest_file("schedule-create")).expect("it is there");
+    old.put("key", "2");
+    sites.back_up(&[]);
+    sites.follow.restart().expect("it starts again");
+    sites.reaches(old.revision_of("key"));
+    assert_eq!(sites.expected_interval(), hour);
+
+    says(&mut command(&["backup", "forget", &sites.dest, "--endpoints", &sites.primary.endpoints[0]]));
+    wait_for("the standby to expect no backup", || sites.expected_interval().is_none().then_some(()));
+    let mode = fs::metadata(sites.newest_file("schedule-create")).expect("it is there").permissions().mode();
+    assert_eq!(mode & 0o777, 0o644, "a standby can read it, whoever has run the command");
+
+    let empty = sites.primary.path("empty");
+    fs::create_dir(&empty).expect("there is room");
+    let said = says(&mut command(&["backup", "forget", &empty, "--endpoints", &sites.primary.endpoints[0]]));
+    assert!(said.contains("has no backups of cluster") && files(&empty).is_empty(), "{said}");
 }

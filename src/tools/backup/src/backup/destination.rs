@@ -19,6 +19,7 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload};
+use rustix::fs::{Mode, OFlags};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
@@ -157,6 +158,12 @@ impl Destination {
     /// up to a time, this misses backups whose time is over 15 minutes before that of `last`.
     pub async fn find_recent(&self, last: BackupName) -> Result<BackupListing> {
         self.list(ListingScope::From(last)).await
+    }
+
+    /// Whether `cluster` has a directory here. Lists no backups.
+    pub async fn has_cluster(&self, cluster: u64) -> Result<bool> {
+        let dirs = self.dirs().await.with_context(|| format!("cannot list {}", self.shown))?;
+        Ok(dirs.iter().any(|dir| cluster_of(dir.as_ref()) == Some(cluster)))
     }
 
     /// The finished backups of clusters other than `cluster`: at least those from `time` on, as in [`Self::find_recent`].
@@ -401,12 +408,19 @@ impl Destination {
         self.put_at(path_beside(cluster, name), bytes).await
     }
 
-    pub async fn get_beside(&self, cluster: u64, name: &str) -> Result<Option<Bytes>> {
-        self.get_at(path_beside(cluster, name)).await
+    /// Lets the directory's owner read such a file, if root has written it. The directory still keeps other users out.
+    pub async fn share_beside(&self, cluster: u64, name: &str) -> Result<()> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let path = path_beside(cluster, name);
+        let file = dir.join(path.as_ref());
+        // The owner could have replaced the file by a link to one of root's.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let share = move || rustix::fs::fchmod(rustix::fs::open(file, flags, Mode::empty())?, Mode::from(0o644));
+        world::off_thread(share).await?.with_context(|| format!("cannot make {}/{path} readable", self.shown))
     }
 
-    pub async fn delete_beside(&self, cluster: u64, name: &str) -> Result<()> {
-        self.delete_at(path_beside(cluster, name)).await
+    pub async fn get_beside(&self, cluster: u64, name: &str) -> Result<Option<Bytes>> {
+        self.get_at(path_beside(cluster, name)).await
     }
 
     /// Returns a reader for a large file, for threads that may block.
@@ -430,17 +444,14 @@ impl Destination {
 
     pub async fn delete(&self, backup: BackupName, names: impl IntoIterator<Item = &String>) -> Result<()> {
         for name in names {
-            self.delete_at(path(backup, name)).await?;
+            let path = path(backup, name);
+            match self.store.delete(&path).await {
+                // Another run has deleted it.
+                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
+                Err(error) => return Err(error).with_context(|| format!("cannot delete {}/{path}", self.shown)),
+            }
         }
         Ok(())
-    }
-
-    async fn delete_at(&self, path: Path) -> Result<()> {
-        match self.store.delete(&path).await {
-            // Another run has deleted it.
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error).with_context(|| format!("cannot delete {}/{path}", self.shown)),
-        }
     }
 
     /// Deletes a whole backup, its manifest first.

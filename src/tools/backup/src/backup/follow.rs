@@ -209,7 +209,7 @@ async fn follow(
             bar.set_message(format!("(saved revision {} of {})", last.revision, format_time(last.time)));
             behind.is_at(last.revision, last.time);
             await_report(report::is_at(&context.client, dest, last.time, every)).await;
-            if Instant::now() >= next_schedule {
+            if is_last || Instant::now() >= next_schedule {
                 next_schedule = Instant::now() + SCHEDULE_EVERY;
                 let newest = written.stored.newest;
                 let put = schedule::write(&context.destination, ScheduledCommand::Follow, newest, last.time, every);

@@ -17,8 +17,8 @@ use crate::args::backup::ConnectionArgs;
 
 /// Time limit for the response of one endpoint. It takes up to five round trips, which may last a second each.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Time limit for deleting the schedule files. A destination is often forgotten because it is gone.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit for ending the schedule files. A destination is often forgotten because it is gone.
+const END_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The name under which the cluster knows what `braid backup create` writes to `dest`. What `follow` writes there is another backup, and
 /// has the name `dest`.
@@ -58,8 +58,8 @@ pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     say(format_args!(
         "the cluster expects no more backups in {dest} and holds no history for them, until the next run there"
     ));
-    let deleted = timeout(DELETE_TIMEOUT, delete_schedules(&client, dest)).await.context("no response");
-    if let Ok(Err(error)) | Err(error) = deleted {
+    let ended = timeout(END_TIMEOUT, end_schedules(&client, dest)).await.context("no response");
+    if let Ok(Err(error)) | Err(error) = ended {
         warn(format_args!(
             "a standby of {dest} still expects backups, until this command runs with access to that destination: {error:#}"
         ));
@@ -67,8 +67,8 @@ pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     Ok(())
 }
 
-async fn delete_schedules(client: &CommandClient, dest: &str) -> Result<()> {
-    schedule::delete(&Destination::open(dest, false)?, history_hold::status(client).await?.cluster_id).await
+async fn end_schedules(client: &CommandClient, dest: &str) -> Result<()> {
+    schedule::end(&Destination::open(dest, false)?, history_hold::status(client).await?.cluster_id).await
 }
 
 /// Asks one endpoint after another until one of them has taken the report, which is made anew for each.

@@ -2,11 +2,12 @@
 //!
 //! An idle cluster gets no new backups, so backups alone cannot tell it from one whose backups have stopped. `follow` and
 //! `create --next-within` therefore each keep rewriting a small file next to the cluster's backups: until when those have every write,
-//! and when the next run is due. Only `braid backup forget` deletes these files. No restore depends on them.
+//! and when the next run is due. `braid backup forget` replaces their content by JSON's `null`. A missing file says nothing, because the
+//! destination may have lost it. No restore depends on these files.
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use braid_archive::name::BackupName;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ use super::destination::Destination;
 use super::https;
 
 /// The command that writes a schedule file.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ScheduledCommand {
     Follow,
     Create,
@@ -32,6 +33,20 @@ pub struct BackupSchedule {
     pub complete_until: i64,
     /// The next backup is due this long after `complete_until`.
     pub next_within_seconds: u64,
+}
+
+/// The schedule files of one cluster. A command that `forget` has ended is in neither list.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Schedules {
+    pub announced: Vec<(ScheduledCommand, BackupSchedule)>,
+    /// Commands whose file is missing, belongs to another user, or was cut off by a crash.
+    pub unknown: Vec<ScheduledCommand>,
+}
+
+impl Schedules {
+    pub fn iter(&self) -> impl Iterator<Item = &BackupSchedule> {
+        self.announced.iter().map(|(_, schedule)| schedule)
+    }
 }
 
 impl ScheduledCommand {
@@ -55,22 +70,32 @@ pub async fn write(
     destination.put_beside(cluster, command.file(), serde_json::to_vec(&schedule)?).await
 }
 
-/// The schedules of `cluster`. Leaves out a file that belongs to another user or that a crash has cut off: backups do not depend on it.
-pub async fn read(destination: &Destination, cluster: u64) -> Result<Vec<BackupSchedule>> {
-    let mut schedules = Vec::new();
+pub async fn read(destination: &Destination, cluster: u64) -> Result<Schedules> {
+    let mut schedules = Schedules::default();
     for command in COMMANDS {
-        match destination.get_beside(cluster, command.file()).await {
-            Ok(file) => schedules.extend(file.and_then(|file| serde_json::from_slice::<BackupSchedule>(&file).ok())),
-            Err(error) if https::is_refused(&error) => tracing::debug!(%error, "cannot read a schedule file"),
-            Err(error) => return Err(error),
+        let file = match destination.get_beside(cluster, command.file()).await {
+            Err(error) if https::is_refused(&error) => {
+                tracing::debug!(%error, "cannot read a schedule file");
+                None
+            }
+            file => file?,
+        };
+        match file.and_then(|file| serde_json::from_slice::<Option<BackupSchedule>>(&file).ok()) {
+            Some(schedule) => schedules.announced.extend(schedule.map(|schedule| (command, schedule))),
+            None => schedules.unknown.push(command),
         }
     }
     Ok(schedules)
 }
 
-pub async fn delete(destination: &Destination, cluster: u64) -> Result<()> {
+/// Tells the standbys of `cluster` to expect no more backups.
+pub async fn end(destination: &Destination, cluster: u64) -> Result<()> {
+    // Otherwise this would create the cluster's directory, perhaps as a user that locks the destination's owner out.
+    let has_backups = destination.has_cluster(cluster).await?;
+    ensure!(has_backups, "{} has no backups of cluster {cluster:016x}", destination.display_name());
     for command in COMMANDS {
-        destination.delete_beside(cluster, command.file()).await?;
+        destination.put_beside(cluster, command.file(), serde_json::to_vec(&None::<BackupSchedule>)?).await?;
+        destination.share_beside(cluster, command.file()).await?;
     }
     Ok(())
 }

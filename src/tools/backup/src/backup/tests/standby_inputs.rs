@@ -10,7 +10,8 @@ use super::shared_rng::SharedRng;
 use super::{World, simulated};
 use crate::backup::point_in_time::RestoredMetadata;
 use crate::backup::read::{ChainReader, RestorePoint};
-use crate::backup::{follow, now, schedule};
+use crate::backup::schedule::{self, ScheduledCommand, Schedules};
+use crate::backup::{follow, now};
 use crate::lag_metrics::LagMetrics;
 
 const EVERY: Duration = Duration::from_secs(5);
@@ -68,10 +69,11 @@ fn schedule_of_an_idle_cluster_advances_and_outlasts_follow() {
         follow_during(&world, &rng, sleep(Duration::from_secs(600))).await;
         let destination = world.place(&rng);
         let schedules = schedule::read(&destination, 7).await.expect("it can be read");
-        let [written] = schedules[..] else { panic!("{schedules:?}") };
+        let [(ScheduledCommand::Follow, written)] = schedules.announced[..] else { panic!("{schedules:?}") };
         assert_eq!((written.revision, written.next_within_seconds), (world.cluster.newest(), EVERY.as_secs()));
         assert!(now() - written.complete_until < 60, "{written:?}");
-        schedule::delete(&destination, 7).await.expect("it can be deleted");
-        assert_eq!(schedule::read(&destination, 7).await.expect("it can be read"), []);
+        assert_eq!(schedules.unknown, [ScheduledCommand::Create]);
+        schedule::end(&destination, 7).await.expect("it can be written");
+        assert_eq!(schedule::read(&destination, 7).await.expect("it can be read"), Schedules::default());
     });
 }

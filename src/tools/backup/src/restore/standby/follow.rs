@@ -27,7 +27,7 @@ use crate::args::restore::RestoreArgs;
 use crate::backup::destination::Destination;
 use crate::backup::https::are_credentials_invalid;
 use crate::backup::read::one_of;
-use crate::backup::schedule::{self, BackupSchedule};
+use crate::backup::schedule::{self, ScheduledCommand, Schedules};
 use crate::backup::{say, warn_of_variables};
 use crate::lag_metrics::LagMetrics;
 use crate::restore::load::{self, RestoreTarget, service};
@@ -352,16 +352,11 @@ impl Follower<'_> {
         }))
     }
 
-    async fn report_synced(
-        &mut self,
-        round: &mut Round<'_>,
-        schedules: &[BackupSchedule],
-        listed_at: Instant,
-    ) -> Result<()> {
+    async fn report_synced(&mut self, round: &mut Round<'_>, schedules: &Schedules, listed_at: Instant) -> Result<()> {
         let (done, newest, known) = (round.progress(), round.newest()?, round.checkpoint.standby.unwrap_or_default());
         // A backup that was catching up lacks writes from before its time.
         let is_current = round.manifest(newest).await?.is_some_and(|manifest| !manifest.is_partial);
-        let (recovery_point, next_within) = plan::recovery_point(newest, is_current, schedules);
+        let (recovery_point, next_within) = plan::recovery_point(newest, is_current, schedules, &known);
         let last_full = round.finished().into_iter().filter(|name| name.is_full()).map(|name| name.time).max();
         let recovery_point = recovery_point.unwrap_or(known.reported_point.max(last_full.unwrap_or(0)));
         let backup_time = if is_current { newest.time } else { recovery_point.min(newest.time) };
@@ -370,7 +365,8 @@ impl Follower<'_> {
             backup_time,
             age_ms: listed_at.elapsed().as_millis() as u64,
             recovery_point,
-            next_within_ms: next_within.map(|next| next.as_millis() as u64),
+            next_within_ms: next_within.map(|(next, _)| next.as_millis() as u64),
+            is_scheduled: next_within.is_some_and(|(_, command)| command == ScheduledCommand::Create),
         };
         report(self.target, done.recoveries, Finding::Synced(synced)).await?;
         self.lag.is_at(done.revision, recovery_point);

@@ -4,9 +4,9 @@ use std::slice;
 use std::time::Duration;
 
 use braid_archive::name::BackupName;
-use braid_proto::pb::RestoreProgress;
+use braid_proto::pb::{RestoreProgress, Standby};
 
-use crate::backup::schedule::BackupSchedule;
+use crate::backup::schedule::{BackupSchedule, ScheduledCommand, Schedules};
 
 /// Incremental backups in one step. `braid backup follow` replaces its newest ones, so a step should not outlast its listing by much.
 const LINKS_MAX: usize = 256;
@@ -70,21 +70,31 @@ fn links(backups: &[BackupName], mut revision: i64) -> Vec<BackupName> {
     links
 }
 
-/// For a standby that has the backup `newest`: the time until which it has every write, and how long after that the next backup is due.
-/// `is_current`: that backup has every write up to its own time. A schedule may have been replicated before the backup that it names.
+/// For a standby that has the backup `newest`: the time until which it has every write, and how long after that which command's next backup
+/// is due. `is_current`: that backup has every write up to its own time. A schedule may have been replicated before the backup that it names.
+///
+/// `known` is what the standby has last reported. That stands in for its command's schedule file while the file is missing.
 pub fn recovery_point(
     newest: BackupName,
     is_current: bool,
-    schedules: &[BackupSchedule],
-) -> (Option<i64>, Option<Duration>) {
+    schedules: &Schedules,
+    known: &Standby,
+) -> (Option<i64>, Option<(Duration, ScheduledCommand)>) {
+    let command = if known.is_scheduled { ScheduledCommand::Create } else { ScheduledCommand::Follow };
+    let kept = known.next_within_ms.filter(|_| schedules.unknown.contains(&command));
     let is_loaded = |schedule: &&BackupSchedule| (schedule.revision, schedule.backup_time) <= newest.end().order();
     let times = schedules.iter().filter(is_loaded).map(|schedule| schedule.complete_until);
-    let next_within = schedules.iter().map(|schedule| Duration::from_secs(schedule.next_within_seconds)).min();
-    (times.chain(is_current.then_some(newest.time)).max(), next_within)
+    let point = times.chain(is_current.then_some(newest.time)).chain(kept.map(|_| known.reported_point)).max();
+    let announced =
+        schedules.announced.iter().map(|(command, it)| (Duration::from_secs(it.next_within_seconds), *command));
+    let expected = announced.chain(kept.map(|next_ms| (Duration::from_millis(next_ms), command)));
+    // If both commands run, it names `follow`, so that a job hides no `follow` that has stopped.
+    (point, expected.reduce(|first, second| (first.0.min(second.0), first.1.min(second.1))))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::ScheduledCommand::{Create, Follow};
     use super::*;
 
     fn name(after: i64, revision: i64) -> BackupName {
@@ -96,22 +106,43 @@ mod tests {
         next(&backups, &RestoreProgress { revision, sent, reload, ..RestoreProgress::default() }, false, i64::MAX)
     }
 
+    fn schedule(revision: i64, complete_until: i64, next_within_seconds: u64) -> BackupSchedule {
+        BackupSchedule { revision, backup_time: revision, complete_until, next_within_seconds }
+    }
+
+    fn due(seconds: u64, command: ScheduledCommand) -> Option<(Duration, ScheduledCommand)> {
+        Some((Duration::from_secs(seconds), command))
+    }
+
     #[test]
     fn recovery_point_moves_only_with_schedules_whose_backups_are_loaded() {
-        let schedule = |revision, complete_until, next_within_seconds| BackupSchedule {
-            revision,
-            backup_time: revision,
-            complete_until,
-            next_within_seconds,
+        let point = |is_current, announced: &[_]| {
+            let schedules = Schedules { announced: announced.to_vec(), unknown: Vec::new() };
+            recovery_point(name(10, 20), is_current, &schedules, &Standby::default())
         };
-        let (newest, seconds) = (name(10, 20), |seconds| Some(Duration::from_secs(seconds)));
-        assert_eq!(recovery_point(newest, true, &[]), (Some(20), None));
-        assert_eq!(
-            recovery_point(newest, true, &[schedule(10, 11, 7_200), schedule(20, 99, 5)]),
-            (Some(99), seconds(5))
-        );
-        assert_eq!(recovery_point(newest, true, &[schedule(30, 99, 5)]), (Some(20), seconds(5)));
-        assert_eq!(recovery_point(newest, false, &[schedule(20, 12, 5)]), (Some(12), seconds(5)), "it was catching up");
+        assert_eq!(point(true, &[]), (Some(20), None));
+        let both = [(Create, schedule(10, 11, 7_200)), (Follow, schedule(20, 99, 5))];
+        assert_eq!(point(true, &both), (Some(99), due(5, Follow)));
+        assert_eq!(point(true, &[(Follow, schedule(30, 99, 5))]), (Some(20), due(5, Follow)));
+        assert_eq!(point(false, &[(Follow, schedule(20, 12, 5))]), (Some(12), due(5, Follow)), "it was catching up");
+    }
+
+    #[test]
+    fn only_a_commands_own_file_changes_what_is_expected_of_that_command() {
+        let point = |is_scheduled, announced: &[_], unknown: &[_]| {
+            let known = Standby { next_within_ms: Some(5_000), is_scheduled, reported_point: 50, ..Standby::default() };
+            let schedules = Schedules { announced: announced.to_vec(), unknown: unknown.to_vec() };
+            recovery_point(name(10, 20), true, &schedules, &known)
+        };
+        assert_eq!(point(false, &[], &[Follow, Create]), (Some(50), due(5, Follow)));
+        assert_eq!(point(true, &[], &[Follow, Create]), (Some(50), due(5, Create)));
+        let slower = schedule(20, 60, 7_200);
+        assert_eq!(point(false, &[(Create, slower)], &[Follow]), (Some(60), due(5, Follow)), "a job hides nothing");
+        assert_eq!(point(false, &[(Follow, slower)], &[Create]), (Some(60), due(7_200, Follow)));
+        assert_eq!(point(true, &[(Create, slower)], &[Follow]), (Some(60), due(7_200, Create)));
+        let faster = [(Follow, slower), (Create, schedule(20, 60, 1))];
+        assert_eq!(point(true, &faster, &[]), (Some(60), due(1, Follow)));
+        assert_eq!(point(false, &[], &[]), (Some(20), None), "forget has ended both");
     }
 
     #[test]
