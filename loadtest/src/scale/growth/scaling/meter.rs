@@ -179,6 +179,6 @@ mod tests {
             |percent| ClusterActivity { cpu_percent: [("proxy-1".into(), percent)].into(), ..Default::default() };
         assert_eq!(why_invalid(&usage(770.0), 1.5, 2), None);
         assert!(why_invalid(&usage(770.0), 1.9, 2).unwrap().contains("saturated"));
-        assert!(why_invalid(&usage(900.0), 1.5, 2).unwrap().contains("9.0 cores"));
+        assert!(why_invalid(&usage(900.0), 1.5, 2).unwrap().contains("9.000 cores"));
     }
 }
