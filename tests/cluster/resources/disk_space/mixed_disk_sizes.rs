@@ -43,7 +43,10 @@ fn a_cluster_that_fills_up_always_has_a_way_out() {
     }
     wait_for("a put to be refused", || (put(&etcdctl, "old/last", &value) == Put::Refused).then_some(()));
     wait_agreed(&mut cluster, "the full stores to be named", |full| {
-        put(&etcdctl, "old/last", &value) == Put::Refused && full >= 2
+        let first = put(&etcdctl, "old/last", &value);
+        // The stores may have regained tens of MiB since the refusal, which one put for each poll would take minutes to fill.
+        while first == Put::Done && put(&etcdctl, "old/last", &value) == Put::Done {}
+        first == Put::Refused && full >= 2
     });
 
     start_on_disk(
