@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 use crate::harness::clients;
-use crate::harness::{NO_FAILOVER, TestCluster, cases, wait_for};
+use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT, cases, wait_for};
 
 /// etcd's command line client: `$ETCDCTL`, else the package's, else the first one on the PATH.
 pub fn program() -> PathBuf {
@@ -51,7 +51,12 @@ impl Etcdctl {
 
     /// Runs it with `input` on stdin.
     pub fn output(&self, args: &[&str], input: &[u8]) -> Output {
-        clients::output(self.command().args(args), input)
+        let mut command = self.command();
+        // A physical compaction waits for background work, which can outlast etcdctl's default of five seconds on busy cores.
+        if args.iter().any(|arg| arg.starts_with("--physical")) {
+            command.arg(format!("--command-timeout={WAIT_TIMEOUT:?}"));
+        }
+        clients::output(command.args(args), input)
     }
 
     /// Lines of its answer; it must succeed.
