@@ -12,8 +12,8 @@
 //!    they would not be acknowledged.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener as Bound};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -21,18 +21,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 mod caller;
 
+use caller::Callers;
 pub use caller::unsupported_reason;
 
 /// Size of a read.
 const BUFFER: usize = 64 << 10;
-/// How often to look for the connecting process. It may connect before it is known here.
-const POLLS_MAX: u32 = 20;
-/// Pause between two checks, and after a connection could not be accepted.
+/// Pause after a connection could not be accepted.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The direction from one server to another, by their numbers.
@@ -61,15 +60,14 @@ pub struct Relays {
 /// The state that all connections share.
 #[derive(Debug)]
 struct RelayTable {
-    /// The processes that may connect: the servers by their numbers, then others.
-    processes: OnceLock<Vec<Arc<AtomicU32>>>,
+    callers: Callers,
     closed: watch::Sender<Vec<RelayDirection>>,
 }
 
 impl Relays {
     /// Relays to servers that listen, or will listen, on these ports of 127.0.0.1. Must be called inside a runtime.
     pub fn start(servers: &[u16]) -> anyhow::Result<Self> {
-        let map = Arc::new(RelayTable { processes: OnceLock::new(), closed: watch::Sender::new(Vec::new()) });
+        let map = Arc::new(RelayTable { callers: Callers::default(), closed: watch::Sender::new(Vec::new()) });
         let (mut ports, mut serving) = (Vec::new(), JoinSet::new());
         for (to, server) in servers.iter().enumerate() {
             let listener = Bound::bind((Ipv4Addr::LOCALHOST, 0)).context("a relay cannot listen on 127.0.0.1")?;
@@ -89,7 +87,7 @@ impl Relays {
     /// Sets the processes that may connect, by their ids: the servers in their order, then others, which have no relay. Before this
     /// call no connection gets through, and later only those of these processes. Only the first call counts.
     pub fn set_callers(&self, processes: Vec<Arc<AtomicU32>>) {
-        self.map.processes.get_or_init(|| processes);
+        self.map.callers.set(processes);
     }
 
     /// Blocks one direction, and opens all others.
@@ -105,23 +103,6 @@ impl Relays {
     /// Opens every direction. Data that was held back arrives.
     pub fn open(&self) {
         self.close_all(Vec::new());
-    }
-}
-
-impl RelayTable {
-    /// The number of the process that has connected.
-    async fn caller(&self, stream: &TcpStream) -> Option<usize> {
-        let (caller, dialled) = (stream.peer_addr().ok()?, stream.local_addr().ok()?);
-        for _ in 0..POLLS_MAX {
-            let processes = self.processes.get().into_iter().flatten();
-            let pids: Vec<u32> = processes.map(|pid| pid.load(Ordering::Relaxed)).collect();
-            let found = spawn_blocking(move || caller::find(caller, dialled, &pids)).await.ok()?;
-            if found.is_some() {
-                return found;
-            }
-            sleep(PAUSE).await;
-        }
-        None
     }
 }
 
@@ -141,7 +122,7 @@ async fn serve(map: Arc<RelayTable>, listener: TcpListener, to: usize, server: S
 
 /// One connection, until both sides have closed it.
 async fn relay(map: Arc<RelayTable>, caller: TcpStream, to: usize, server: SocketAddr) {
-    let Some(from) = map.caller(&caller).await else { return };
+    let Some(from) = map.callers.of(&caller).await else { return };
     let way = RelayDirection { from, to };
     // A new connection does not get through either.
     passes(&mut map.closed.subscribe(), way).await;
