@@ -243,12 +243,14 @@ impl WatchReader {
         };
         // If the sender was dropped, the run was aborted elsewhere, and the reason is reported there.
         let Some(told) = told else { return Ok(progress.latencies) };
-        let want: u64 = self.keys.iter().map(|&key| told.of(key).events).sum();
         let deadline = tokio::time::Instant::now() + self.delivery_timeout;
-        while progress.events < want {
-            let Ok(message) = timeout_at(deadline, self.stream.next()).await else { break };
-            let (watch, message) = message?;
-            self.message(watch, &message, clock, &mut progress)?;
+        // The stream's total is not enough: a watch that is ahead may also have the events of puts whose outcome is unknown.
+        for awaited in 0..self.keys.len() {
+            while progress.watches[awaited].tally.events < told.of(self.keys[awaited]).events {
+                let Ok(message) = timeout_at(deadline, self.stream.next()).await else { break };
+                let (watch, message) = message?;
+                self.message(watch, &message, clock, &mut progress)?;
+            }
         }
         for ((seen, &key), &watch) in progress.watches.iter().zip(&self.keys).zip(&self.watches) {
             told.check(key, seen.tally).with_context(|| self.name(watch))?;

@@ -97,7 +97,8 @@ impl MemoryServer {
         Self::serve(|_| PutFault::None, LeaseFault::None, watch_fault).await
     }
 
-    async fn serve(faults: PutFaults, lease_fault: LeaseFault, watch_fault: WatchFault) -> Self {
+    /// Starts a server with faults of every kind.
+    pub async fn serve(faults: PutFaults, lease_fault: LeaseFault, watch_fault: WatchFault) -> Self {
         let state = Arc::new(Mutex::new(MemoryServerState {
             model: EtcdModel::new(Dialect::Etcd),
             changed: watch::Sender::new(()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::memory_server::{MemoryServer, PutFault, PutFaults};
+use crate::memory_server::{LeaseFault, MemoryServer, PutFault, PutFaults, WatchFault};
 use crate::window::{is_incomplete, long_enough};
 use braid_loadtest::keys::{Distribution, KeySpace};
 use braid_loadtest::measure::Benchmark;
@@ -125,6 +125,19 @@ async fn a_failed_put_is_counted_and_holds_nobody_up() {
     let report = long_enough(300, run, |report| report.operations == 0 || report.errors.len() < 2).await.unwrap();
     assert!(report.operations > 0);
     assert!(report.errors.keys().any(|error| error.contains("no leader")), "{:?}", report.errors);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_of_failed_puts_do_not_end_the_wait_for_a_slower_watch() {
+    let faults: PutFaults = |put| if put == 0 { PutFault::None } else { PutFault::AnswerLost };
+    let server = MemoryServer::serve(faults, LeaseFault::None, WatchFault::Lags).await;
+    let plan = watch_plan(WatchScenario::Fanout);
+    let shape = WatchLoadShape { watches: 2, streams: 1, connections: 1, ..plan.shape };
+    let plan = WatchPlan { endpoints: vec![server.address.clone()], shape, rate: Some(300.0), ..plan };
+    let run = move || watch::run(&plan, "watch", &ProgressBar::hidden());
+    let report = tokio::task::spawn_blocking(run).await.unwrap().unwrap();
+    assert!(report.failed() > 0);
+    assert_eq!(report.watching.unwrap().puts_checked, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

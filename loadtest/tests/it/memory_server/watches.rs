@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use braid_judges::ranges::covers;
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
@@ -17,6 +18,7 @@ use braid_proto::etcd::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, Wa
 use braid_proto::etcd::mvccpb::Event;
 use braid_proto::etcd::mvccpb::event::EventType;
 use tokio::sync::{Mutex, mpsc};
+use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
@@ -43,7 +45,12 @@ pub enum WatchFault {
     Compacts,
     /// A watch also receives events of the next area.
     Overhears,
+    /// All watches of a stream except the first receive their events only when the writes pause. A correct server may do this.
+    Lags,
 }
+
+/// How long the writes must pause for `WatchFault::Lags`.
+const LAG: Duration = Duration::from_millis(200);
 
 /// The watch service.
 #[derive(Clone)]
@@ -90,18 +97,17 @@ impl MemoryWatchStream {
     /// Serves the stream until either side closes it.
     async fn serve(mut self, mut requests: Streaming<WatchRequest>, out: mpsc::Sender<Reply>) {
         let mut changes = self.service.state.lock().await.changed.subscribe();
+        let lags = self.service.fault == WatchFault::Lags;
         loop {
-            let request = tokio::select! {
+            let first = self.watches.keys().next().filter(|_| lags).map(|&id| id..=id);
+            let replies = tokio::select! {
                 request = requests.next() => match request {
-                    Some(Ok(WatchRequest { request_union: Some(request) })) => Some(request),
+                    Some(Ok(WatchRequest { request_union: Some(request) })) => self.request(request).await,
                     _ => break,
                 },
-                _ = changes.changed() => None,
+                _ = changes.changed() => self.news(first.unwrap_or(ALL)).await.1,
+                () = sleep(LAG), if lags => self.news(ALL).await.1,
                 () = out.closed() => break,
-            };
-            let replies = match request {
-                Some(request) => self.request(request).await,
-                None => self.news(ALL).await.1,
             };
             for reply in replies {
                 if out.send(Ok(reply)).await.is_err() {
