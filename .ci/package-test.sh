@@ -16,7 +16,9 @@ serves() {
     tries=0
     until chroot "$1" /usr/bin/braid admin health >"$work/health" 2>&1; do
         tries=$((tries + 1))
-        kill -0 "$2" 2>/dev/null && [ "$tries" -lt 60 ] || fail "no server is well in $1: $(cat "$work/health" "$work/log")"
+        if ! kill -0 "$2" 2>/dev/null || [ "$tries" -ge 60 ]; then
+            fail "no server is well in $1: $(cat "$work/health" "$work/log")"
+        fi
         sleep 1
     done
     etcdctl put /tried "$1" >/dev/null
@@ -65,7 +67,9 @@ if [ "${1:-}" = --inside ]; then
     done
     chroot "$root" dpkg --remove braid
     [ ! -e "$root/usr/bin/braid" ] || fail "the program is still there"
-    [ -e "$root/etc/braid.toml" ] && [ -d "$root/var/lib/braid" ] || fail "settings or data went with the program"
+    if [ ! -e "$root/etc/braid.toml" ] || [ ! -d "$root/var/lib/braid" ]; then
+        fail "settings or data went with the program"
+    fi
 
     image=$work/image root=$work/container
     mkdir "$image" "$root"
@@ -98,7 +102,9 @@ if [ "${1:-}" = --inside ]; then
         python3 "$here/empty_bucket.py" "$root/tmp/tls/bucket.pem" "$root/tmp/tls/bucket-key.pem" \
             chroot --userspec="$user" "$root" /usr/bin/braid backup list s3://bucket/braid >"$work/log" 2>&1
     }
-    ! lists && grep -q "server's certificate" "$work/log" || fail "an unknown authority is not refused: $(cat "$work/log")"
+    if lists || ! grep -q "server's certificate" "$work/log"; then
+        fail "an unknown authority is not refused: $(cat "$work/log")"
+    fi
     cat "$root/tmp/tls/ca.pem" >>"$authorities"
     lists || fail "the program does not use the image's authorities: $(cat "$work/log")"
     echo "package-test: the package and the image work"

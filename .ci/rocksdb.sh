@@ -65,8 +65,10 @@ sources_of() {
 }
 rocksdb=$(sources_of librocksdb-sys)
 lz4=$(sources_of lz4-sys)
-[ -f "$rocksdb/rocksdb_lib_sources.txt" ] && [ -f "$lz4/liblz4/lib/lz4.h" ] ||
-    { echo "setup: cannot find the sources of RocksDB and lz4 that cargo fetched" >&2; exit 1; }
+if [ ! -f "$rocksdb/rocksdb_lib_sources.txt" ] || [ ! -f "$lz4/liblz4/lib/lz4.h" ]; then
+    echo "setup: cannot find the sources of RocksDB and lz4 that cargo fetched" >&2
+    exit 1
+fi
 
 # A compiler takes up to 2 GB here.
 jobs=$(awk -v cores="$(nproc)" '/^MemAvailable/ { fit = int($2 / 2000000); print fit < 1 ? 1 : fit < cores ? fit : cores }' \
@@ -83,7 +85,8 @@ grep -Ev "^util/build_version.cc$|$unused" "$rocksdb/rocksdb_lib_sources.txt" | 
     }'
 cp "$rocksdb/build_version.cc" "$build/"
 # Warnings are its authors' business; without debug information, which is twenty times as big.
-set -- "$compiler" $optimise $machine_flags -std=c++20 -include cstdint -w -fPIC -ffunction-sections -fdata-sections \
+# shellcheck disable=SC2086 # $machine_flags is a list of words
+set -- "$compiler" "$optimise" $machine_flags -std=c++20 -include cstdint -w -fPIC -ffunction-sections -fdata-sections \
     "-I$rocksdb/rocksdb/include" "-I$rocksdb/rocksdb" "-I$rocksdb" "-I$lz4/liblz4/lib" -DLZ4=1 -DNDEBUG=1 \
     -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX \
     -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT \

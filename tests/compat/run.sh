@@ -126,7 +126,8 @@ run_vitess() {
     mkdir -p "$work/vitess"
     ln -sf "$braid" "$work/vitess/etcd"
     # An older Go fetches the one that Vitess needs.
-    vitess=$(cd vitess && export GOTOOLCHAIN=auto && go mod download vitess.io/vitess && go list -m -f '{{.Dir}}' vitess.io/vitess)
+    vitess=$(cd vitess && GOTOOLCHAIN=auto go mod download vitess.io/vitess &&
+        GOTOOLCHAIN=auto go list -m -f '{{.Dir}}' vitess.io/vitess)
     (cd "$vitess" && GOTOOLCHAIN=auto go test -c -o "$work/vitess/topo.test" ./go/vt/topo/etcd2topo)
     log=$work/vitess/topo.log
     # The test that is skipped needs vtctldclient, which is most of Vitess.
@@ -146,7 +147,7 @@ etcd() {
 # Copies a module of Kubernetes to where its tests may write beside themselves.
 module() {
     go mod download "k8s.io/$1"
-    rm -rf "$work/$1"
+    rm -rf "${work:?}/$1"
     cp -r "$(go list -m -f '{{.Dir}}' "k8s.io/$1")" "$work/$1"
     chmod -R u+w "$work/$1"
 }
