@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use braid_admin::stderr::with_causes;
-use braid_common::audit;
+use braid_control::audit;
 use thiserror::Error;
 use tracing::{Level, Metadata, error};
 use tracing_subscriber::EnvFilter;

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{
     AdminSplitRequest, AdminTransferLeaderRequest, BalanceRequest, BalanceResponse, OperatorListRequest, OperatorState,
-    Region, RegionListRequest, RegionPlanRequest, RegionState, SchedulerListRequest, SchedulerSetRequest,
-    StoreListRequest, StoreState,
+    RegionListRequest, RegionPlanRequest, RegionState, SchedulerListRequest, SchedulerSetRequest, StoreListRequest,
+    StoreState,
 };
+use braid_proto::pb::Region;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};

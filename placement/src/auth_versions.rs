@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_control::pb::FollowUsersRequest;
 use braid_proto::id::Term;
-use braid_proto::pb::FollowUsersRequest;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -14,8 +14,9 @@ pub mod standby;
 
 use std::time::Duration;
 
-use braid_proto::pb::destination_hold_request::Change as HoldChange;
-use braid_proto::pb::{DestinationHold, DestinationHoldRequest, HeldRevisions, HistoryHold, RestoreCheckpoint};
+use braid_control::pb::destination_hold_request::Change as HoldChange;
+use braid_control::pb::{DestinationHold, DestinationHoldRequest, HistoryHold, RestoreCheckpoint};
+use braid_proto::pb::HeldRevisions;
 
 use crate::state::PlacementState;
 
@@ -149,7 +150,7 @@ pub fn is_loading(state: &PlacementState, now_ms: u64) -> bool {
     state.closed_by().restore && !keeps_up && !is_migrating(state)
 }
 
-/// See [`braid_proto::pb::DestinationHoldResponse::history_id`]. Each recovery of regions gives them a higher epoch than any before.
+/// See [`braid_control::pb::DestinationHoldResponse::history_id`]. Each recovery of regions gives them a higher epoch than any before.
 pub fn history_id(state: &PlacementState, generation: u64) -> String {
     let recovered = state.recovery().epoch.unwrap_or_default().version;
     format!("{generation}.{recovered}.{}", state.restore().fills)
@@ -213,8 +214,9 @@ mod tests {
 
     #[test]
     fn history_id_changes_with_a_recovery_but_not_with_its_end() {
-        use braid_proto::pb::placement_command::Op;
-        use braid_proto::pb::{Recovery, RegionEpoch};
+        use braid_control::pb::Recovery;
+        use braid_control::pb::placement_command::Op;
+        use braid_proto::pb::RegionEpoch;
 
         let mut state = PlacementState::default();
         let first = history_id(&state, 1);

@@ -16,12 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::task_monitor::TaskMonitor;
+use braid_control::pb::Compact;
+use braid_control::pb::placement_command::Op;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{Revision, StoreId, Term};
-use braid_proto::pb::Compact;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::number_response::Refusal;
-use braid_proto::pb::placement_command::Op;
 use braid_world::sabotage;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};

@@ -8,15 +8,15 @@ use std::time::Duration;
 use braid_common::generation::{Generation, GenerationTracker};
 use braid_common::task_monitor::failing_tasks;
 use braid_common::version_tracker::{PeerRelease, VersionTracker};
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{AllocateIds, HoldPeers, Room};
 use braid_host::{Host, PeerHandle};
 use braid_planner::RegionMap;
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    AllocateIds, ClusterEvent, HoldPeers, MemberResponse, PlacementHeader, Region, Room, StateSummary, Store,
-    StoreStats, StoresSize,
+    ClusterEvent, MemberResponse, PlacementHeader, Region, StateSummary, Store, StoreStats, StoresSize,
 };
 use braid_world::{crashes, world};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};

@@ -8,9 +8,9 @@
 
 use std::collections::VecDeque;
 
+use braid_control::pb::{HeatSample, HeatSpan};
 use braid_planner::{RegionMap, ReportedLoad};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{HeatSample, HeatSpan};
 use bytes::Bytes;
 
 /// Time between two samples.

@@ -16,10 +16,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{FirstRegions, FoundCluster, RegionsStarted, SetScheduling};
 use braid_planner::{PlannerConfig, RegionMap};
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{CreateRegionsRequest, FirstRegions, FoundCluster, Region, RegionsStarted, SetScheduling, Store};
+use braid_proto::pb::{CreateRegionsRequest, Region, Store};
 use futures::future::join_all;
 use tokio::time::Instant;
 

@@ -35,6 +35,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+pub mod access_lists;
 mod auth_versions;
 mod backup_state;
 pub mod bootstrap;

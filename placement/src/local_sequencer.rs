@@ -12,14 +12,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_common::generation::Generation;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{CloseWindow, OpenWindow, StoredNumberResponse};
 use braid_host::PeerHandle;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, PeerId, Revision, Term};
 use braid_proto::pb::number_response::Refusal;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
-    CloseWindow, LeaderCause, MemberSupport, NumberRequest, NumberResponse, OpenWindow, StoredNumberResponse,
-};
+use braid_proto::pb::{LeaderCause, MemberSupport, NumberRequest, NumberResponse};
 use braid_proto::service::{BoxFuture, InProcessSequencer};
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;

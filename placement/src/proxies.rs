@@ -15,17 +15,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_control::pb::ProxyListed;
+use braid_control::pb::placement_command::Op;
 use braid_planner::RegionView;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
     ClusterEvent, EtcdError, FullStore, ListedMember, MemberList, Peer, ProxyHeartbeatRequest, ProxyHeartbeatResponse,
-    ProxyListed, ProxyMember, Store, StoresSize,
+    ProxyMember, Store, StoresSize,
 };
 use tokio::time::Instant;
 use tonic::Code;

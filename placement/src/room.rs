@@ -9,11 +9,12 @@
 //! The room assumes that replicas move to where the space is. Weights are ignored, because a store that is short of space sheds replicas
 //! whatever its weight is.
 
+use braid_control::pb::Room;
 use braid_planner::failure_domains::Labels;
 use braid_planner::{PlannerConfig, RegionMap, StoreView};
 use braid_proto::etcd::EMPTY_BYTES;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{Room, StoreStats, StoresSize};
+use braid_proto::pb::{StoreStats, StoresSize};
 
 mod capacity;
 #[cfg(test)]

@@ -28,8 +28,8 @@
 use std::time::Duration;
 
 use braid_common::generation::Generation;
+use braid_control::loss;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, Term};
-use braid_proto::loss;
 use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::{NumberRequest, NumberResponse};
 use braid_world::sabotage;

@@ -22,15 +22,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use braid_auth::AuthStore;
 use braid_common::generation::Generation;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{
+    ChangeNotes, CloseWindow, FirstRegions, FoundCluster, HistoryHold, MetadataContent, OpenWindow, PendingUpgrade,
+    Recovery, RestoreState, SetQuotas, SetScheduling, UserChange,
+};
 use braid_planner::handover_notes::HandoverNote;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
-    ChangeNotes, CloseWindow, ClosedBy, FirstRegions, FoundCluster, HistoryHold, MemberList, MetadataContent,
-    OpenWindow, PendingUpgrade, ProxyMember, Recovery, Region, RestoreState, SetQuotas, SetScheduling, UserChange,
-};
+use braid_proto::pb::{ClosedBy, MemberList, ProxyMember, Region};
 use bytes::Bytes;
 
 use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};

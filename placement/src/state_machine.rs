@@ -7,14 +7,15 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_common::peer_credential::CredentialTracker;
+use braid_control::pb::PlacementCommand;
+use braid_control::pb::placement_command::Op;
 use braid_host::{
     ChangeRejected, DataEntry, DataRange, PeerChange, PeerHandle, ProposalOutcome, RegionMachine, StateMachine,
     restart_if_corrupt,
 };
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{RegionId, Term};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{MemberList, Peer, PlacementCommand, Region};
+use braid_proto::pb::{MemberList, Peer, Region};
 use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch};
 use braid_world::world;
 use parking_lot::{Mutex, RwLock};

@@ -97,8 +97,8 @@ pub fn address(url: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::AdmitStore;
-    use braid_proto::pb::placement_command::Op;
+    use braid_control::pb::AdmitStore;
+    use braid_control::pb::placement_command::Op;
 
     use super::*;
 

@@ -12,12 +12,12 @@
 use std::time::Duration;
 
 use braid_common::version_tracker::VersionState;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{PendingUpgrade, UpgradeStatus};
 use braid_proto::cluster_version::{ClusterVersion, Gate};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{PendingUpgrade, UpgradeStatus};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::PlacementContext;

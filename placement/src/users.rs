@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use braid_auth::{AuthStore, PAGE_BYTES};
 use braid_common::task_monitor::TaskMonitor;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{FollowUsersRequest, FollowUsersResponse, ReadUsersRequest, TokenKey, UserChange};
 use braid_proto::cluster_version::Gate;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, ReadUsersRequest, TokenKey, UserChange};
 use braid_world::{sabotage, world};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};

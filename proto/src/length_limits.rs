@@ -10,8 +10,6 @@ pub const LABELS_MAX: usize = 64;
 pub const LABEL_BYTES_MAX: usize = 256;
 /// The longest key at which a region is split, in bytes. A split between two longer keys uses a prefix of one of them.
 pub const SPLIT_KEY_BYTES_MAX: usize = 4_096;
-/// The most bytes in the keys and range ends of one role's permissions.
-pub const ROLE_BYTES_MAX: usize = 1 << 20;
 
 /// Checks the length of a value, which `what` names: "the name of a user".
 ///

@@ -5,12 +5,9 @@
 
 mod access_list;
 pub mod address;
-pub mod admin;
-pub mod alarm;
 pub mod byte_size;
 pub mod cert_expiry;
 pub mod cluster_version;
-pub mod command_version;
 pub mod election_timing;
 pub mod error;
 pub mod etcd;
@@ -20,7 +17,6 @@ pub mod key;
 pub mod key_set;
 pub mod length_limits;
 pub mod limits_reached;
-pub mod loss;
 pub mod queue_limits;
 pub mod quota;
 pub mod range;
@@ -39,7 +35,7 @@ mod generated {
     tonic::include_proto!("braid");
 }
 
-/// braid's own messages and services (`proto/braid/*.proto`).
+/// braid's own messages and services, except those of the control plane, which are in `braid-control`.
 pub mod pb {
     pub use super::generated::*;
 }

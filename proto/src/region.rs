@@ -7,6 +7,9 @@ use crate::key::KeyRange;
 use crate::pb::{Peer, Region, RegionEpoch, StalePeer};
 use braid_world::sabotage;
 
+/// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
+pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
+
 impl fmt::Display for RegionEpoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "e{}.{}", self.conf_ver, self.version)

@@ -1,4 +1,4 @@
-//! The audit record of the current call ([`braid_common::audit`]).
+//! The audit record of the current call ([`braid_control::audit`]).
 //!
 //! The client port begins a record, lends it to the thread while the call is polled, and sets its result. Services add what the call is
 //! about. Without an audit file, KV and lease calls have no record, and these functions do nothing.
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use braid_auth::{Access, RequestedKeys};
-use braid_common::audit::{AuditKind, AuditRecord, Audited, RemoteCaller, has_file, has_writes};
+use braid_control::audit::{AuditKind, AuditRecord, Audited, RemoteCaller, has_file, has_writes};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, TxnRequest, TxnResponse};

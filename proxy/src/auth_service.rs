@@ -8,15 +8,15 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_auth::{AuthStore, ROOT};
+use braid_control::admin::{DIAGNOSIS_LOGIN, TOOK_EFFECT};
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{ChangeUsersRequest, UserChange};
 use braid_placement_client::ClientError;
-use braid_proto::admin::{DIAGNOSIS_LOGIN, TOOK_EFFECT};
 use braid_proto::etcd::authpb::Permission;
 use braid_proto::etcd::etcdserverpb::auth_server::Auth as EtcdAuth;
 use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::frozen_text::ONLY_ROOT;
-use braid_proto::length_limits::{NAME_BYTES_MAX, ROLE_BYTES_MAX, check_length};
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{ChangeUsersRequest, UserChange};
+use braid_proto::length_limits::{NAME_BYTES_MAX, check_length};
 use braid_proto::{error, validate};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
@@ -26,6 +26,10 @@ use tonic::{Code, Request, Response, Status};
 use crate::audit;
 use crate::auth::{Caller, LOG_TARGET, RightsAge};
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
+
+/// The most bytes in the keys and range ends of one role's permissions.
+const ROLE_BYTES_MAX: usize = 1 << 20;
 
 pub struct AuthService {
     context: Arc<ProxyContext>,

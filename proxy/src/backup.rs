@@ -20,11 +20,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_auth::{AuthRowKey, AuthStore};
+use braid_control::pb::FollowUsersRequest;
 use braid_proto::etcd::etcdserverpb::SnapshotResponse;
 use braid_proto::key::{KeyRange, all_leases};
-use braid_proto::pb::{
-    FollowUsersRequest, VersionPlace, VersionsRequest, VersionsResponse, region_request, region_response,
-};
+use braid_proto::pb::{VersionPlace, VersionsRequest, VersionsResponse, region_request, region_response};
 use braid_proto::{election_timing, error};
 use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 use braid_store_client::deadline::{Timeouts, lost_after};

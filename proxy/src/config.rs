@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
+use braid_control::pb::DescribeResponse;
 use braid_proto::id::ClusterId;
-use braid_proto::pb::{DescribeResponse, ProxyMember};
+use braid_proto::pb::ProxyMember;
 use braid_proto::service::BoxFuture;
 use braid_store_client::deadline::request_timeout;
 

@@ -8,8 +8,8 @@ pub mod quotas;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_common::audit::Audited;
 use braid_common::budget::{MemoryBudget, WaitQueue};
+use braid_control::audit::Audited;
 use braid_placement_client::{PlacementClient, RevisionClient};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;

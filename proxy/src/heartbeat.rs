@@ -9,8 +9,8 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use braid_common::peer_credential::CredentialTracker;
 use braid_common::readiness::ReadinessState;
+use braid_control::alarm;
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::alarm;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm, StoresSize};
@@ -328,7 +328,7 @@ impl Heartbeater {
             bounds_reached: limits_reached::reached_lately().into_iter().map(Into::into).collect(),
             leaking_client: limits_reached::leaking_client().unwrap_or_default(),
             is_credential_configured: CredentialTracker::of_process().map(CredentialTracker::presents_configured),
-            drops_audit_records: braid_common::audit::has_dropped_recently(),
+            drops_audit_records: braid_control::audit::has_dropped_recently(),
             restoring: self.restores.load(Ordering::Relaxed) > 0,
             unanswering_stores: self
                 .regions

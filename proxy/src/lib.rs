@@ -41,6 +41,7 @@ pub mod auth;
 pub mod backup;
 pub mod config;
 pub mod context;
+pub mod control_calls;
 pub mod gateway;
 pub mod heartbeat;
 pub mod in_flight;

@@ -25,25 +25,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_auth::{ROOT, RequiredPermissions};
-use braid_common::audit::Audited;
 use braid_common::pool::explain;
+use braid_control::alarm;
+use braid_control::audit::Audited;
+use braid_control::command_version::outdated_request;
+use braid_control::loss;
+use braid_control::pb::restoration_server::Restoration;
+use braid_control::pb::standby_report::Finding;
+use braid_control::pb::{
+    BeginRestoreRequest, BeginRestoreResponse, CompactRestoreRequest, CompactRestoreResponse, FinishRestoreRequest,
+    GetRestoreRequest, GetRestoreResponse, ListRestoredRequest, ListRestoredResponse, LoadRestoreRequest,
+    LoadRestoreResponse, ReadRestoredRequest, ReadRestoredResponse, ReportRestoreRequest, ReportRestoreResponse,
+    ReportStandbyResponse, RestoreCheckpoint, RestoreDone, RestoreEnd, RestorePart, RestoreStep, RestoredLease,
+    RestoredSetting, ShowRestoredRequest, ShowRestoredResponse, StandbyReport, UserChange,
+};
 use braid_placement_client::{ClientError, RevisionClient};
-use braid_proto::alarm;
-use braid_proto::command_version::outdated_request;
 use braid_proto::error;
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
-use braid_proto::loss;
-use braid_proto::pb::restoration_server::Restoration;
-use braid_proto::pb::standby_report::Finding;
 use braid_proto::pb::{
-    BeginRestoreRequest, BeginRestoreResponse, CompactRequest, CompactRestoreRequest, CompactRestoreResponse,
-    FinishRestoreRequest, GetRestoreRequest, GetRestoreResponse, GrantLeaseRequest, LeaseRange, ListRestoredRequest,
-    ListRestoredResponse, LoadRestoreRequest, LoadRestoreResponse, ReadRestoredRequest, ReadRestoredResponse,
-    ReportRestoreRequest, ReportRestoreResponse, ReportStandbyResponse, RestoreCheckpoint, RestoreDone, RestoreEnd,
-    RestorePart, RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn,
-    ShowRestoredRequest, ShowRestoredResponse, StandbyReport, UserChange, region_request, region_response,
+    CompactRequest, GrantLeaseRequest, LeaseRange, RestoreRequest, RestoredChange, RestoredTxn, region_request,
+    region_response,
 };
 use braid_store_client::read_revision::placement_unavailable;
 use braid_store_client::regions::{CallError, RegionCall};

@@ -3,8 +3,8 @@
 //! Only the secret lets a caller read what is loaded, or open the cluster with other users. It also replaces the command's login, because
 //! the cluster has no user but root until it opens, and root's password changes with the source's.
 
-use braid_proto::admin::RESTORE_SECRET;
-use braid_proto::pb::{CheckpointRestoreRequest, RestoreCheckpoint};
+use braid_control::admin::RESTORE_SECRET;
+use braid_control::pb::{CheckpointRestoreRequest, RestoreCheckpoint};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::placement_unavailable;
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 
 /// The hash is fast and not hidden, so the secret must be too long to guess.
 const SECRET_BYTES_MIN: usize = 16;

@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use braid_common::audit::RemoteCaller;
+use braid_control::audit::RemoteCaller;
 use braid_tls::{Acceptor, CommonName, MaybeTlsAccepted, ServerTlsStream, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::task::JoinSet;

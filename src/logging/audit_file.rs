@@ -15,7 +15,7 @@ use std::time::Duration;
 use std::{mem, thread};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_common::audit::{self, AuditKind};
+use braid_control::audit::{self, AuditKind};
 use braid_proto::user_input::likely_mistake;
 use braid_world::world;
 use metrics::Counter;

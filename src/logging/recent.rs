@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use braid_admin::redact::{self, HIDDEN};
 use braid_admin::table::plain;
-use braid_common::audit;
+use braid_control::audit;
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use braid_control::pb::bundle_server::{Bundle, BundleServer};
+use braid_control::pb::{DescribeRequest, DescribeResponse, KnownProcess};
 use braid_host::transport::AddressBook;
 use braid_proto::id::StoreId;
-use braid_proto::pb::bundle_server::{Bundle, BundleServer};
-use braid_proto::pb::{DescribeRequest, DescribeResponse, Domain, KnownProcess};
+use braid_proto::pb::Domain;
 use braid_proxy::config::Describe;
 use braid_world::world;
 use tonic::{Request, Response, Status};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use braid_control::pb::StoreListRequest;
 use braid_member::cluster::Membership;
 use braid_member::data_dir::identity::{DataDirRole, IdentityClaim};
 use braid_member::data_dir::{DataDir, STORE};
@@ -17,7 +18,7 @@ use braid_member::{InitialLayout, PlacementMember};
 use braid_placement_client::PlacementClient;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::StoreListRequest;
+use braid_proxy::control_calls::ControlCalls as _;
 use braid_world::world;
 use tokio::time::Instant;
 

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use braid_common::access_lists;
 use braid_common::pool::PoolPeer;
 use braid_member::data_dir::{self, DataDir};
+use braid_placement::access_lists;
 use braid_placement_client::{CLUSTER_KEY, PlacementClient};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;

@@ -10,8 +10,8 @@ use braid_common::backup_versions::visible;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
-    BackupBlock, KeyVersion, RegionEpoch, RegionResponse, RestorePart, RestoredTxn, VersionsRequest, VersionsResponse,
-    region_response,
+    BackupBlock, BackupBlockTxns, KeyVersion, RegionEpoch, RegionResponse, RestoredTxn, VersionsRequest,
+    VersionsResponse, region_response,
 };
 use braid_store_client::deadline::Timeouts;
 use braid_store_core::view::Damaged;
@@ -75,7 +75,7 @@ pub async fn serve(
 
 /// Encodes `versions` as a backup stores them, so that they cross the network compressed. `None`: the backup needs none of them.
 fn compress(versions: Vec<KeyVersion>, compacted: i64) -> Option<BackupBlock> {
-    let mut part = RestorePart::default();
+    let mut part = BackupBlockTxns::default();
     for (revision, change) in versions.into_iter().filter_map(|version| visible(version, compacted)) {
         match part.txns.last_mut().filter(|txn| txn.revision == revision) {
             Some(txn) => txn.changes.push(change),

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use braid_proto::admin::COUNTED_BYTES_MAX;
 use braid_proto::id::{RegionId, Revision};
 use braid_proto::pb::{Region, RegionReport};
+use braid_proto::region::COUNTED_BYTES_MAX;
 use braid_store_core::load::{LoadRates, rate_to_report, size_to_report};
 
 use crate::region::{RegionPeer, StoreContext};

@@ -6,10 +6,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{MovePeer, RegionState};
 use braid_proto::etcd::etcdserverpb::StatusRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{MovePeer, Region, RegionState};
+use braid_proto::pb::Region;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 

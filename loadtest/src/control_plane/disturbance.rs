@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use braid_control::pb::MergeInto;
+use braid_control::pb::region_plan_request::Plan;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, SnapshotRequest, StatusRequest,
 };
 use braid_proto::key::user_key;
-use braid_proto::pb::MergeInto;
-use braid_proto::pb::region_plan_request::Plan;
 use bytes::Bytes;
 use clap::ValueEnum;
 use tokio::io::AsyncWriteExt;

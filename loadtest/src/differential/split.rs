@@ -1,10 +1,10 @@
 //! Splits regions of a braid cluster at random moments of a run, without delaying the requests.
 
 use anyhow::Context as _;
+use braid_control::pb::AdminSplitRequest;
+use braid_control::pb::admin_client::AdminClient;
 use braid_judges::Random;
 use braid_proto::key::user_key;
-use braid_proto::pb::AdminSplitRequest;
-use braid_proto::pb::admin_client::AdminClient;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use braid_control::pb::region_plan_request::Plan as Operator;
+use braid_control::pb::{MovePeer, RegionState};
 use braid_judges::Random;
 use braid_proto::key::user_key;
-use braid_proto::pb::region_plan_request::Plan as Operator;
-use braid_proto::pb::{MovePeer, RegionState};
 use bytes::Bytes;
 
 use super::FaultType;

@@ -1,9 +1,10 @@
 //! Finds the leaders of a cluster that was started here, and moves them, so that a fault hits a process that has work.
 
 use anyhow::{Context, bail, ensure};
+use braid_control::pb::MovePeer;
+use braid_control::pb::region_plan_request::Plan;
 use braid_proto::key::{strip_user, user_key};
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{MovePeer, Region};
+use braid_proto::pb::Region;
 use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};

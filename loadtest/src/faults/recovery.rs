@@ -5,7 +5,8 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use braid_proto::pb::{Peer, RegionState, StoreState};
+use braid_control::pb::{RegionState, StoreState};
+use braid_proto::pb::Peer;
 use tokio::time::{Instant, sleep};
 
 use crate::admin::AdminEndpoint;

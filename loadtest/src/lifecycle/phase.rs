@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, ensure};
-use braid_proto::pb::StoreState;
+use braid_control::pb::StoreState;
 use clap::ValueEnum;
 use tokio::time::Instant;
 

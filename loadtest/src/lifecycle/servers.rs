@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use braid_proto::pb::StoreState;
+use braid_control::pb::StoreState;
 use braid_world::backoff::Backoff;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};

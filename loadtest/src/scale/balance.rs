@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::bail;
-use braid_proto::pb::{BalanceResponse, RegionState};
+use braid_control::pb::{BalanceResponse, RegionState};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -107,7 +107,7 @@ pub async fn moved(
 ) -> anyhow::Result<RebalanceReport> {
     let after = ReplicaLayout::read(admin).await?;
     let stores = admin.stores().await?;
-    let id = |state: &braid_proto::pb::StoreState| state.store.as_ref().map_or(0, |store| store.id);
+    let id = |state: &braid_control::pb::StoreState| state.store.as_ref().map_or(0, |store| store.id);
     Ok(RebalanceReport {
         seconds,
         operators: balance.operators_done.saturating_sub(counted.operators_done),

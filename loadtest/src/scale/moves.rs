@@ -9,10 +9,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use braid_control::pb::region_plan_request::Plan as Operator;
+use braid_control::pb::{MovePeer, RegionState};
 use braid_judges::Random;
 use braid_proto::key::user_key;
-use braid_proto::pb::region_plan_request::Plan as Operator;
-use braid_proto::pb::{MovePeer, Region, RegionState};
+use braid_proto::pb::Region;
 use bytes::Bytes;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
+use braid_control::pb::StoreState;
 use braid_proto::key::user_key;
 use braid_proto::pb::placement_client::PlacementClient;
 use braid_proto::pb::{
-    Peer, PlacementHeader, Region, RegionEpoch, RegionReport, RegisterStoreRequest, StoreHeartbeatRequest, StoreState,
-    StoreStats,
+    Peer, PlacementHeader, Region, RegionEpoch, RegionReport, RegisterStoreRequest, StoreHeartbeatRequest, StoreStats,
 };
 use braid_world::backoff::Backoff;
 use bytes::Bytes;

@@ -7,13 +7,14 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use braid_common::pool::{PeerChannel, PoolPeer};
 use braid_common::version_tracker::{PeerRelease, VersionState};
+use braid_control::pb::StoreListRequest;
+use braid_control::pb::admin_client::AdminClient;
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::placement_client::PlacementClient;
-use braid_proto::pb::{MemberRequest, PlacementHeader, StatusRequest, StoreListRequest};
+use braid_proto::pb::{MemberRequest, PlacementHeader, StatusRequest};
 use futures::future::join_all;
 
 use crate::data_dir::identity::DataDirIdentity;

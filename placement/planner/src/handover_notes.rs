@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use braid_control::pb::PlannerNote;
+use braid_control::pb::planner_note::{self, Note};
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::PlannerNote;
-use braid_proto::pb::planner_note::{self, Note};
 
 use super::map::{RegionMap, RegionView, TargetPlacement};
 use super::{OperatorPlan, OperatorStep, PlanOrigin, PlanPriority, Planner, SchedulerKind};

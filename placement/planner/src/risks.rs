@@ -6,12 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::{DryRunResponse, MemberState, RegionState, Risk, Setting, StoreState};
 use braid_proto::id::StoreId;
-use braid_proto::pb::dry_run_request::Order;
 use braid_proto::pb::store_stats::Full;
-use braid_proto::pb::{
-    DryRunResponse, MemberState, Peer, Region, RegionReport, RegionState, Risk, Setting, StoreState,
-};
+use braid_proto::pb::{Peer, Region, RegionReport};
 
 use crate::failure_domains::Labels;
 use crate::map::{RegionMap, StoreAvailability};

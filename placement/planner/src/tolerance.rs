@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::pb::{DomainTolerance, FaultTolerance};
 use braid_proto::id::{PeerId, StoreId};
-use braid_proto::pb::{DomainTolerance, FaultTolerance};
 use braid_proto::text::counted;
 
 use crate::failure_domains::{self, HOST, Labels};

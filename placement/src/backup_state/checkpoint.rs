@@ -1,7 +1,7 @@
 //! How the checkpoint of an unfinished restore changes. Reports may be repeated, arrive in any order, and come from several commands. Pure.
 
-use braid_proto::pb::standby_report::Finding;
-use braid_proto::pb::{MetadataContent, RestoreCheckpoint, RestoreProgress, StandbyMetadata, StandbyReport};
+use braid_control::pb::standby_report::Finding;
+use braid_control::pb::{MetadataContent, RestoreCheckpoint, RestoreProgress, StandbyMetadata, StandbyReport};
 
 /// A checkpoint has at most this much of a key. A prefix sorts before its key, so it only understates the progress.
 const KEY_BYTES_MAX: usize = 1_024;
@@ -125,7 +125,7 @@ pub fn on_recovery(checkpoint: &mut RestoreCheckpoint) {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{RestorePart, Standby, SyncedBackups};
+    use braid_control::pb::{RestorePart, Standby, SyncedBackups};
 
     use super::*;
 

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use braid_common::backup_status::{ANNOUNCED, SCHEDULED_SUFFIX};
-use braid_proto::pb::{ExpectedBackup, FollowingBackup, HistoryHold};
+use braid_control::backup_status::{ANNOUNCED, SCHEDULED_SUFFIX};
+use braid_control::pb::{ExpectedBackup, HistoryHold};
+use braid_proto::pb::FollowingBackup;
 
 /// A backup or a standby is late if it is this much behind. That leaves time for a restart, and still warns within two minutes.
 pub const LATE: Duration = Duration::from_secs(90);
@@ -76,9 +77,9 @@ pub fn newest_ms(holds: &[HistoryHold]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use braid_common::backup_status::announced;
-    use braid_proto::pb::DestinationHoldRequest;
-    use braid_proto::pb::destination_hold_request::Change;
+    use braid_control::backup_status::announced;
+    use braid_control::pb::DestinationHoldRequest;
+    use braid_control::pb::destination_hold_request::Change;
 
     use super::*;
     use crate::backup_state::hold_for_destination;

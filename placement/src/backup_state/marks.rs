@@ -1,8 +1,8 @@
 //! Records how far backups have read under each placement leader. `braid_archive::marks` explains how that reveals a rollback. Pure.
 
-use braid_proto::admin::BACKUP_MARKS_MAX;
+use braid_control::admin::BACKUP_MARKS_MAX;
+use braid_control::pb::{BackupMark, RestoreState};
 use braid_proto::id::Term;
-use braid_proto::pb::{BackupMark, RestoreState};
 
 /// Whether a mark has reached `revision`.
 pub fn covers(state: &RestoreState, revision: i64) -> bool {

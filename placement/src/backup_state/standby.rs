@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use braid_proto::pb::{RestoreCheckpoint, Standby};
+use braid_control::pb::{RestoreCheckpoint, Standby};
 
 use super::expected::LATE;
 

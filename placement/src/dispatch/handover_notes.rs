@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use braid_control::pb::ChangeNotes;
+use braid_control::pb::placement_command::Op;
 use braid_planner::handover_notes::{self, HandoverNote};
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::{RegionId, StoreId, Term};
-use braid_proto::pb::ChangeNotes;
-use braid_proto::pb::placement_command::Op;
 
 use super::OperatorDispatcher;
 use crate::context::{CommitError, PlacementContext};

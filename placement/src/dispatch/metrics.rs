@@ -1,7 +1,7 @@
 //! Metrics of placement's leader about regions, stores, space, moves, backups and the standby. Gauges are set to 0 when it stops leading.
 
+use braid_control::pb::Room;
 use braid_planner::{OperatorStats, PlanOrigin, SchedulerKind, StoreAvailability, StoreView};
-use braid_proto::pb::Room;
 use braid_world::world;
 use metrics::{counter, gauge};
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::pb::HistoryHold;
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::quota::State;
-use braid_proto::pb::{ClusterEvent, HistoryHold, Quota};
+use braid_proto::pb::{ClusterEvent, Quota};
 use braid_proto::quota::escape;
 use braid_world::world;
 use bytes::Bytes;

@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_control::pb::RemoveStore;
 use braid_host::votes_old;
 use braid_planner::{CompleteMap, Operator, RegionView};
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{LeaderlessReplica, Peer, RemoveStore};
+use braid_proto::pb::{LeaderlessReplica, Peer};
 use tokio::time::Instant;
 
 use super::OperatorDispatcher;

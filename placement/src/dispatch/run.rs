@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use braid_control::pb::RemoveStore;
+use braid_control::pb::placement_command::Op;
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::RemoveStore;
-use braid_proto::pb::placement_command::Op;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, Interval, MissedTickBehavior};

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{FirstRegions, SetScheduling};
 use braid_planner::OperatorStep;
 use braid_proto::id::PeerId;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{FirstRegions, Peer, RegionEpoch, SetScheduling};
+use braid_proto::pb::{Peer, RegionEpoch};
 
 use super::*;
 

@@ -1,9 +1,10 @@
 //! Makes events of what administrators have changed. They are recorded at once: a change may move placement's leader.
 
+use braid_control::pb::{QuotaLimit, SetScheduling, SetStore};
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::{ClosedBy, ClusterEvent, QuotaLimit, RaisedAlarm, SetScheduling, SetStore};
+use braid_proto::pb::{ClosedBy, ClusterEvent, RaisedAlarm};
 use braid_proto::{byte_size, quota};
 
 use super::{ClusterEventLog, event, store_event};

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use braid_common::version_tracker::PeerRelease;
-use braid_proto::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::pb::placement_command::Op;
 use braid_proto::election_timing;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::change_members_request::Change;
-use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{
     AddMember, ChangeMembersRequest, ClosedBy, EtcdError, JoinRequest, ListedMember, MemberList, RaisedAlarm,

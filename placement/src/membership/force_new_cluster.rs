@@ -21,16 +21,15 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_common::task_monitor::TaskMonitor;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::user_change::Change as AuthChange;
+use braid_control::pb::{AllocateIds, Compact, HoldPeers, OpenWindow, UserChange};
+use braid_control::{alarm, loss};
 use braid_host::{Host, PeerHandle, RECOVERY_JUMP};
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::user_change::Change as AuthChange;
-use braid_proto::pb::{
-    AllocateIds, Compact, HoldPeers, JoinRequest, MemberList, MemberResponse, OpenWindow, RegionEpoch, UserChange,
-};
-use braid_proto::{alarm, loss};
+use braid_proto::pb::{JoinRequest, MemberList, MemberResponse, RegionEpoch};
 use braid_world::backoff::Backoff;
 use braid_world::{durable, sabotage, world};
 use futures::future::join_all;
@@ -421,8 +420,9 @@ fn write(dir: &Path, word: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use braid_control::pb::{AdmitStore, FoundCluster};
     use braid_proto::etcd::etcdserverpb::AuthUserAddRequest;
-    use braid_proto::pb::{AdmitStore, FoundCluster, RaisedAlarm};
+    use braid_proto::pb::RaisedAlarm;
 
     use super::*;
     use crate::state::PlacementApplyResult;

@@ -199,10 +199,11 @@ fn room_on_disk(stores: &[&StoreView], data: u64, reserve: f64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use braid_control::pb::AdmitStore;
+    use braid_control::pb::placement_command::Op;
     use braid_planner::ReportedRegion;
     use braid_proto::id::{PeerId, StoreId};
-    use braid_proto::pb::placement_command::Op;
-    use braid_proto::pb::{AdmitStore, Peer, Region, RegionEpoch};
+    use braid_proto::pb::{Peer, Region, RegionEpoch};
 
     use super::*;
 

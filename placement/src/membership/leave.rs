@@ -11,10 +11,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_control::pb::RemoveStore;
+use braid_control::pb::placement_command::Op;
 use braid_host::{ChangeRejected, PeerChange};
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{ListedMember, RemoveStore};
+use braid_proto::pb::ListedMember;
 use braid_proto::text::counted;
 use tokio::time::{Instant, timeout};
 

@@ -5,7 +5,7 @@
 //! reports every difference, even if the dropped state was merely older.
 
 use braid_auth::AuthRowKey;
-use braid_proto::admin::EVICT_LABEL;
+use braid_control::admin::EVICT_LABEL;
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::{JoinRequest, StateSummary};
@@ -81,8 +81,8 @@ fn lost(dropped: &StateSummary, current: &StateSummary, fork: Option<&StateSumma
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::placement_command::Op;
-    use braid_proto::pb::{AdmitStore, ChangeNotes, QuotaLimit, SetQuotas, SetScheduling, SetStore};
+    use braid_control::pb::placement_command::Op;
+    use braid_control::pb::{AdmitStore, ChangeNotes, QuotaLimit, SetQuotas, SetScheduling, SetStore};
 
     use super::*;
 

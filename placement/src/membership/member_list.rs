@@ -247,8 +247,9 @@ pub fn voter_slots(state: &PlacementState) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::placement_command::Op;
-    use braid_proto::pb::{AdmitStore, FoundCluster, ProxyListed, ProxyMember};
+    use braid_control::pb::placement_command::Op;
+    use braid_control::pb::{AdmitStore, FoundCluster, ProxyListed};
+    use braid_proto::pb::ProxyMember;
 
     use super::*;
 

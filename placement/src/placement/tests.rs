@@ -240,7 +240,7 @@ impl PlacementDriver {
     }
 
     async fn routes(&self, key: &[u8]) -> RouteResponse {
-        let request = RouteRequest { key: Bytes::copy_from_slice(key), limit: 100, stores_version: 0 };
+        let request = RouteRequest { key: Bytes::copy_from_slice(key), limit: 100, ..Default::default() };
         self.service().get_routes(Request::new(request)).await.expect("answered").into_inner()
     }
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use braid_control::pb::{QuotaLimit, Setting};
 use braid_proto::byte_size;
-use braid_proto::pb::{QuotaLimit, Setting};
 use braid_proto::quota::{escape, is_setting, prefix_of, setting_name};
 use bytes::Bytes;
 

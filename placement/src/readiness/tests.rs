@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::pb::AdmitStore;
+use braid_control::pb::placement_command::Op;
 use braid_planner::{ReportedRegion, TargetPlacement};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AdmitStore, Peer, Region, RegionEpoch, StoreHeartbeatRequest};
+use braid_proto::pb::{Peer, Region, RegionEpoch, StoreHeartbeatRequest};
 
 use super::*;
 

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use braid_control::pb::checked_region::Verdict;
+use braid_control::pb::{CheckedRegion, CheckedReplica, RegionCheckResponse};
 use braid_proto::frozen_text::NO_SUCH_REGION;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::checked_region::Verdict;
-use braid_proto::pb::{CheckedRegion, CheckedReplica, RegionCheckResponse, ReplicaDifference};
+use braid_proto::pb::ReplicaDifference;
 use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 

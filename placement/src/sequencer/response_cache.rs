@@ -7,8 +7,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use braid_control::pb::StoredNumberResponse;
 use braid_proto::id::{Incarnation, Revision};
-use braid_proto::pb::{NumberRequest, StoredNumberResponse};
+use braid_proto::pb::NumberRequest;
 
 /// A client that has been silent for this long is forgotten. Longer than any client waits for an answer.
 pub const SILENT_MAX: Duration = Duration::from_secs(600);

@@ -3,8 +3,8 @@
 //! `Group` stands for placement's raft group: a replicated record, and terms.
 
 use super::*;
+use braid_control::loss::SKIPPED;
 use braid_proto::id::Incarnation;
-use braid_proto::loss::SKIPPED;
 
 mod chaos;
 mod restored_state;

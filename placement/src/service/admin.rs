@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use braid_common::pool::precheck::CLUSTER_KEY;
 use braid_common::pool::{Callee, PoolPeer as Process};
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::admin_server::Admin;
 use braid_proto::election_timing;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::admin_server::Admin;
 use braid_proto::pb::*;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};

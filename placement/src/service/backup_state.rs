@@ -1,14 +1,14 @@
 //! Changes holds on history and the checkpoint of a restore for proxies.
 
-use braid_proto::cluster_version::Gate;
-use braid_proto::id::Term;
-use braid_proto::pb::backup_state_server::BackupState;
-use braid_proto::pb::checkpoint_restore_request::Change;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
+use braid_control::pb::backup_state_server::BackupState;
+use braid_control::pb::checkpoint_restore_request::Change;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{
     CheckpointRestoreRequest, CheckpointRestoreResponse, DestinationHoldRequest, DestinationHoldResponse, HistoryHold,
     HistoryHolds, HoldHistoryRequest, HoldHistoryResponse, MetadataContent, RestoreState, SetStandbyMetadata,
 };
+use braid_proto::cluster_version::Gate;
+use braid_proto::id::Term;
 use braid_world::world;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};

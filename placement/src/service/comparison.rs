@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use braid_control::pb::comparison_server::Comparison;
+use braid_control::pb::{CompareReplicasRequest, CompareReplicasResponse};
 use braid_proto::id::RegionId;
-use braid_proto::pb::comparison_server::Comparison;
-use braid_proto::pb::{CompareReplicasRequest, CompareReplicasResponse};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 

@@ -6,16 +6,18 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_common::version_tracker::PeerRelease;
+use braid_control::pb::AdmitStore;
+use braid_control::pb::placement_command::Op;
+use braid_planner::map::RegionView;
 use braid_proto::cluster_version::{Gate, Release};
 use braid_proto::etcd::etcdserverpb::AlarmType;
-use braid_proto::id::{ClusterId, Incarnation, Revision, StoreId, Term};
+use braid_proto::id::{ClusterId, Incarnation, RegionId, Revision, StoreId, Term};
 use braid_proto::length_limits::{NAME_BYTES_MAX, check_labels, check_length};
-use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::placement_server::Placement;
 use braid_proto::pb::{
-    AdmitStore, AwaitDroppedRequest, AwaitDroppedResponse, CompactRequest, CompactResponse, PlacementHeader,
-    ProxyHeartbeatRequest, ProxyHeartbeatResponse, RaisedAlarm, RegisterStoreRequest, RegisterStoreResponse,
-    RouteRequest, RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
+    AwaitDroppedRequest, AwaitDroppedResponse, CompactRequest, CompactResponse, PlacementHeader, ProxyHeartbeatRequest,
+    ProxyHeartbeatResponse, RaisedAlarm, RegisterStoreRequest, RegisterStoreResponse, RouteRequest, RouteResponse,
+    StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
 use braid_world::world;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -532,7 +534,10 @@ impl Placement for PlacementService {
         let mut answer = RouteResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
         let limit = (request.limit.max(1) as usize).min(ROUTES_MAX);
-        answer.routes = self.context.leader_cache(term).map().routes(&request.key, limit);
+        answer.routes = match request.region_id {
+            0 => self.context.leader_cache(term).map().routes(&request.key, limit),
+            id => Vec::from_iter(self.context.leader_cache(term).map().get(RegionId(id)).map(RegionView::route)),
+        };
         (answer.stores, answer.stores_version) = {
             let mut leader_cache = self.context.leader_cache(term);
             self.context.replica.read(|state| {

@@ -1,13 +1,13 @@
 //! Lets proxies change users and roles, and follow the changes.
 
 use braid_auth::PAGE_BYTES;
-use braid_proto::admin::TOOK_EFFECT;
-use braid_proto::id::ClusterId;
-use braid_proto::pb::users_server::Users;
-use braid_proto::pb::{
+use braid_control::admin::TOOK_EFFECT;
+use braid_control::pb::users_server::Users;
+use braid_control::pb::{
     ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ReadUsersRequest,
     ReadUsersResponse,
 };
+use braid_proto::id::ClusterId;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 

@@ -60,13 +60,13 @@ mod tests {
     use std::collections::BTreeMap;
 
     use braid_common::peer_credential::parse;
+    use braid_control::pb::placement_command::Op;
+    use braid_control::pb::user_change::Change;
+    use braid_control::pb::{FoundCluster, TokenKey, UserChange};
     use braid_proto::cluster_version::ClusterVersion;
     use braid_proto::etcd::etcdserverpb::{
         AuthDisableRequest, AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
     };
-    use braid_proto::pb::placement_command::Op;
-    use braid_proto::pb::user_change::Change;
-    use braid_proto::pb::{FoundCluster, TokenKey, UserChange};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 //!
 //! The leader replaces the list as a whole. It is the only one to change it, one change at a time (`crate::membership::member_list`).
 
-use braid_proto::alarm::{self, UNFINISHED_MOVE};
+use braid_control::alarm::{self, UNFINISHED_MOVE};
 use braid_proto::pb::{ClosedBy, ListedMember, MemberList, RaisedAlarm};
 
 use super::rows::StateRow;

@@ -8,7 +8,7 @@
 //! | `PendingUpgrade` | Paused schedulers named `upgrade-held`, `upgrade-finalizing` and `note upgrade-ready SECONDS` |
 //! | Quotas | Settings named `quota "PREFIX"` |
 //! | Proxies | `FoundCluster.old_proxy` and `StoredCluster.old_proxies` |
-//! | `ClosedBy` | Two alarms in the member list (`braid_proto::alarm`) |
+//! | `ClosedBy` | Two alarms in the member list (`braid_control::alarm`) |
 //! | An eviction of leaders | The label `evict-leaders=true`, if an administrator has set it |
 //!
 //! Only release 0.7 writes `PendingUpgrade` in these forms. A member of 0.6.0 keeps the names, but its leader deletes every note that it

@@ -1,6 +1,7 @@
 //! The proxies in the clients' member list, whether they are running or not.
 
-use braid_proto::pb::{ProxyListed, ProxyMember};
+use braid_control::pb::ProxyListed;
+use braid_proto::pb::ProxyMember;
 
 use super::rows::StateRow;
 use super::{PlacementApplyResult, PlacementState, rejected};

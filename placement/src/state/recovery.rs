@@ -1,8 +1,8 @@
 //! What was given up after regions had lost their quorum for good: stores that never come back, and the replicas from which the regions
 //! continue.
 
+use braid_control::pb::{Recovery, RemoveStore};
 use braid_proto::id::StoreId;
-use braid_proto::pb::{Recovery, RemoveStore};
 
 use super::rows::StateRow;
 use super::{PlacementApplyResult, PlacementState, rejected};

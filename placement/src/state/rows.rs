@@ -28,13 +28,14 @@
 use std::collections::BTreeMap;
 
 use braid_auth::AuthRowKey;
+use braid_control::pb::{
+    HistoryHolds, QuotaLimit, StoredCluster, StoredCredential, StoredDrain, StoredLabel, StoredMarks, StoredNotes,
+    StoredNumberResponse, StoredScheduling, StoredStore, StoredVersion, StoredWindow,
+};
 use braid_planner::handover_notes::HandoverNote;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
-use braid_proto::pb::{
-    HistoryHolds, ProxyMember, QuotaLimit, Region, Store, StoredCluster, StoredCredential, StoredDrain, StoredLabel,
-    StoredMarks, StoredNotes, StoredNumberResponse, StoredScheduling, StoredStore, StoredVersion, StoredWindow,
-};
+use braid_proto::pb::{ProxyMember, Region, Store};
 use bytes::Bytes;
 use prost::Message;
 use thiserror::Error;

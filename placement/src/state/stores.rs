@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use braid_proto::admin::EVICT_LABEL;
+use braid_control::admin::EVICT_LABEL;
+use braid_control::pb::{AdmitStore, RemoveStore, SetStore};
 use braid_proto::id::StoreId;
-use braid_proto::pb::{AdmitStore, RemoveStore, SetStore, Store};
+use braid_proto::pb::Store;
 
 use super::rows::StateRow;
 use super::{PlacementApplyResult, PlacementState, rejected};

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{
+    AdmitStore, AllocateIds, FoundCluster, HoldPeers, ProxyListed, RegionsStarted, RemoveStore, SetStore, StoredDrain,
+    StoredNumberResponse,
+};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{AuthRoleAddRequest, AuthUserAddRequest, AuthUserDeleteRequest};
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{
-    AdmitStore, AllocateIds, FoundCluster, HoldPeers, ListedMember, Peer, ProxyListed, RegionEpoch, RegionsStarted,
-    RemoveStore, SetStore, StoredDrain, StoredNumberResponse,
-};
+use braid_proto::pb::{ListedMember, Peer, RegionEpoch};
 
 use super::rows::StateRowError;
 use super::*;
@@ -190,7 +191,7 @@ fn equal_entries_make_equal_states_on_every_member() {
 
 #[test]
 fn damaged_rows_are_named_and_newer_ones_refused() {
-    let newer = braid_proto::pb::StoredCluster { format: FORMAT + 1, ..Default::default() };
+    let newer = braid_control::pb::StoredCluster { format: FORMAT + 1, ..Default::default() };
     let newer = prost::Message::encode_to_vec(&newer);
     assert_eq!(PlacementState::load([(b"c".to_vec(), newer)]), Err(StateRowError::Newer(FORMAT + 1)));
     assert_eq!(PlacementState::load([(b"w".to_vec(), vec![0xff])]), Err(StateRowError::Damaged(StateRow::Window)));
@@ -265,7 +266,7 @@ fn the_marks_row_reads_back() {
 #[test]
 fn the_compacted_revision_only_rises_and_begins_below_zero() {
     let mut member = Member::default();
-    let mut compact = |revision| member.apply(Op::Compact(braid_proto::pb::Compact { revision }));
+    let mut compact = |revision| member.apply(Op::Compact(braid_control::pb::Compact { revision }));
     let steps = [-1, 0, 0, 5, 5, 3, 6].map(&mut compact);
     let (done, before) = (PlacementApplyResult::Done, PlacementApplyResult::CompactedBefore);
     assert_eq!(steps, [before.clone(), done.clone(), before.clone(), done.clone(), before.clone(), before, done]);
@@ -382,7 +383,7 @@ fn the_list_of_proxies_is_kept_and_bounded() {
 fn what_was_compacted_before_is_remembered() {
     let mut member = Member::default();
     assert_eq!(member.state.compacted_before(), None);
-    let compact = |revision| Op::Compact(braid_proto::pb::Compact { revision });
+    let compact = |revision| Op::Compact(braid_control::pb::Compact { revision });
     assert_eq!(member.apply(compact(5)), PlacementApplyResult::Done);
     assert_eq!(member.state.compacted_before(), Some(-1));
     assert_eq!(member.apply(compact(5)), PlacementApplyResult::CompactedBefore);

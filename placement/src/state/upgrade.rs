@@ -1,8 +1,8 @@
 //! The cluster version, and the entry that raises it. `crate::upgrade` decides when that entry is proposed.
 
 use braid_common::version_tracker::VersionState;
+use braid_control::pb::PendingUpgrade;
 use braid_proto::cluster_version::{ClusterVersion, Release};
-use braid_proto::pb::PendingUpgrade;
 
 use super::rows::StateRow;
 use super::{PlacementApplyResult, PlacementState, rejected};

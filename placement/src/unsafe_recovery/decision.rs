@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use braid_control::pb::{ChosenCopy, Recovery};
 use braid_host::{RECOVERY_JUMP, spans_recovery};
 use braid_planner::{RegionMap, RegionView, StoreView};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{ChosenCopy, ForcedReplica, LeaderlessReplica, Peer, Recovery, Region, RegionEpoch, StalePeer};
+use braid_proto::pb::{ForcedReplica, LeaderlessReplica, Peer, Region, RegionEpoch, StalePeer};
 
 use super::inventory::ReplicaInventory;
 use super::plan::RecoveryChoice;

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_control::pb::Recovery;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{CensusPart, HeldReplica, Holdings, Peer, Recovery, Region, RegionEpoch};
+use braid_proto::pb::{CensusPart, HeldReplica, Holdings, Peer, Region, RegionEpoch};
 use tokio::time::Instant;
 
 use super::decision::{carried_out, chosen, empty, epoch_after, is_to_create, orders};

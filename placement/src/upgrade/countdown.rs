@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use braid_proto::pb::PendingUpgrade;
+use braid_control::pb::PendingUpgrade;
 use tokio::time::Instant;
 
 /// For how long all processes must run the new release.

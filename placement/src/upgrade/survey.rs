@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use braid_common::peer_credential::ADVICE;
 use braid_common::version_tracker::PeerRelease;
+use braid_control::pb::{PendingUpgrade, ProcessRelease, UpgradeStatus};
 use braid_proto::cluster_version::{ClusterVersion, Gate, Release};
 use braid_proto::id::StoreId;
-use braid_proto::pb::{PendingUpgrade, ProcessRelease, UpgradeStatus};
 use braid_proto::text::counted;
 use tokio::time::Instant;
 

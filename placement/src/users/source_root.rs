@@ -11,14 +11,14 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_auth::{AuthStore, ROOT};
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{RestoreCheckpoint, SourceRoot};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
     AuthUserGrantRoleRequest,
 };
 use braid_proto::id::Term;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestoreCheckpoint, SourceRoot};
 
 use super::{AuthChangeError, await_propagation, commit, proxies_know, random_key};
 use crate::backup_state;
@@ -99,8 +99,8 @@ fn changes(users: &AuthStore, root: Option<&AuthUserAddRequest>) -> Vec<Change> 
 
 #[cfg(test)]
 mod tests {
+    use braid_control::pb::{RestoreProgress, StandbyMetadata};
     use braid_proto::etcd::authpb::UserAddOptions;
-    use braid_proto::pb::{RestoreProgress, StandbyMetadata};
 
     use super::*;
 

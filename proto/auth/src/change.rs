@@ -4,14 +4,14 @@ use std::sync::OnceLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_control::pb::TokenKey;
+use braid_control::pb::user_change::Change;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::authpb::Permission;
 use braid_proto::etcd::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
     AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
-use braid_proto::pb::TokenKey;
-use braid_proto::pb::user_change::Change;
 use bytes::Bytes;
 
 use crate::role::RoleEntry;

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::iter::once;
 
-use braid_proto::pb::{FollowUsersResponse, ReadUsersRequest, ReadUsersResponse, UserRow, UserRowPosition};
+use braid_control::pb::{FollowUsersResponse, ReadUsersRequest, ReadUsersResponse, UserRow, UserRowPosition};
 use bytes::Bytes;
 
 use crate::rows::AuthRowKey;
@@ -138,11 +138,11 @@ impl PageReader {
 
 #[cfg(test)]
 mod tests {
+    use braid_control::pb::user_change::Change;
     use braid_proto::etcd::authpb::Permission;
     use braid_proto::etcd::etcdserverpb::{
         AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     };
-    use braid_proto::pb::user_change::Change;
 
     use super::*;
 

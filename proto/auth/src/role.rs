@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
+use braid_control::pb::StoredRole;
 use braid_proto::etcd::authpb::Permission;
-use braid_proto::pb::StoredRole;
 use bytes::Bytes;
 use prost::{DecodeError, Message as _};
 

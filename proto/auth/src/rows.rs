@@ -8,7 +8,7 @@
 
 use std::sync::OnceLock;
 
-use braid_proto::pb::{StoredAuth, StoredUser, UserRow};
+use braid_control::pb::{StoredAuth, StoredUser, UserRow};
 use prost::Message;
 use thiserror::Error;
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 use std::sync::OnceLock;
 
+use braid_control::pb::TokenKey;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::authpb::Permission;
 use braid_proto::etcd::authpb::permission::Type;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::TokenKey;
 use bytes::Bytes;
 use rustc_hash::FxHasher;
 

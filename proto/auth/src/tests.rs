@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_control::pb::TokenKey;
+use braid_control::pb::user_change::Change;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::authpb::{Permission, UserAddOptions, permission::Type};
 use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::key::{KeyRange, user_key};
-use braid_proto::pb::TokenKey;
-use braid_proto::pb::user_change::Change;
 use braid_scripts::rng::TestRng;
 use bytes::Bytes;
 

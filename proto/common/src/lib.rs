@@ -5,9 +5,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
-pub mod access_lists;
-pub mod audit;
-pub mod backup_status;
 pub mod backup_versions;
 pub mod budget;
 pub mod chunked_response;

@@ -5,10 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{ProcessVitals, Reporter, SlowRequest, StoreFigures, StoreVitals};
-use braid_proto::slow_thresholds::{LATE_WORKERS_MS, SATURATED_PERCENT, THROTTLED_PERCENT};
+use braid_proto::slow_thresholds::SATURATED_PERCENT;
 
 use crate::{STEP_MS, STEPS};
 
+/// A process whose workers wake up this late is short of CPU.
+pub const LATE_WORKERS_MS: u32 = 20;
+/// A process is also short of CPU if it uses up its CPU quota in this many of a hundred periods.
+const THROTTLED_PERCENT: u32 = 25;
 /// The most thread names in a report, and the most round trips.
 pub const LISTED_MAX: usize = 16;
 /// A step is out of date this long after it has begun: it is reported after its end, and the next report may be lost.

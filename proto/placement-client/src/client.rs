@@ -17,18 +17,14 @@ use braid_common::version_tracker::{PeerRelease, VersionState, VersionTracker};
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::ClusterId;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::backup_state_client::BackupStateClient;
-use braid_proto::pb::comparison_client::ComparisonClient;
 use braid_proto::pb::insight_client::InsightClient;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::placement_client::PlacementClient as Grpc;
-use braid_proto::pb::users_client::UsersClient;
 use braid_proto::pb::{
-    self, AwaitDroppedRequest, AwaitDroppedResponse, ChangeMembersRequest, ChangeMembersResponse, ChangeUsersRequest,
-    ChangeUsersResponse, CompactRequest, CompactResponse, FollowUsersRequest, FollowUsersResponse, PlacementHeader,
-    ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest,
-    RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
+    self, AwaitDroppedRequest, AwaitDroppedResponse, ChangeMembersRequest, ChangeMembersResponse, CompactRequest,
+    CompactResponse, PlacementHeader, ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest,
+    RegisterStoreResponse, RouteRequest, RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest,
+    StoreHeartbeatResponse,
 };
 use braid_world::backoff::Backoff;
 use braid_world::world;
@@ -56,7 +52,7 @@ const FAST_POLLS: u32 = 50;
 /// Time limit for a member to say who leads.
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Lists of routes and regions in large clusters exceed gRPC's default limit of 4 MiB.
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Error)]
 pub enum ClientError {
@@ -75,7 +71,7 @@ pub enum ClientError {
 
 /// Whether a call may be repeated if its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CallRetryPolicy {
+pub enum CallRetryPolicy {
     /// It may: executing it twice has the same effect as once.
     Freely,
     /// Only if it was certainly not executed. A second split, for example, would fail and hide that the first one succeeded.
@@ -119,16 +115,6 @@ macro_rules! calls {
         })*
     };
 }
-
-macro_rules! admin {
-    ($($(#[$doc:meta])* $name:ident($request:ident) -> $response:ident: $kind:ident, $repeat:ident;)*) => {
-        impl PlacementClient {
-            calls! { $($(#[$doc])* $name(AdminClient, pb::$request, $repeat) -> pb::$response;)* }
-        }
-    };
-}
-
-braid_proto::admin_calls!(admin);
 
 impl PlacementClient {
     /// Creates a client of the members at `endpoints` (`host:port`, at least one).
@@ -203,7 +189,7 @@ impl PlacementClient {
     }
 
     /// Makes a request of `message`, with the caller's cluster and its last recovery in the metadata, if they are known.
-    pub(crate) fn signed<T>(&self, message: T) -> Request<T> {
+    pub fn signed<T>(&self, message: T) -> Request<T> {
         let (mut request, cluster) = (Request::new(message), self.state.lock().member_ids.cluster);
         if cluster.is_valid() {
             let name = MetadataValue::try_from(cluster.to_string()).expect("a cluster id is valid metadata");
@@ -240,21 +226,8 @@ impl PlacementClient {
         compact(Grpc, CompactRequest, IfNotDone) -> CompactResponse;
         /// Waits until every live store has deleted the history that a compaction released.
         await_dropped(Grpc, AwaitDroppedRequest, Freely) -> AwaitDroppedResponse;
-        /// Creates, renews or releases a hold on history.
-        hold_history(BackupStateClient, pb::HoldHistoryRequest, Freely) -> pb::HoldHistoryResponse;
-        /// Changes the hold of a backup destination, and returns the id of the cluster's history.
-        hold_for_destination(BackupStateClient, pb::DestinationHoldRequest, Freely) -> pb::DestinationHoldResponse;
-        /// Reads or changes the checkpoint of a restore.
-        checkpoint_restore(BackupStateClient, pb::CheckpointRestoreRequest, Freely) -> pb::CheckpointRestoreResponse;
         /// Returns the state of placement.
         get_status(Grpc, StatusRequest, Freely) -> StatusResponse;
-        /// Changes users or roles. Not repeated once it may have been executed, because the second time it is an error.
-        change_users(UsersClient, ChangeUsersRequest, IfNotDone) -> ChangeUsersResponse;
-        /// Waits for changes of users and roles. No other member is asked meanwhile, because a leader without changes does not answer
-        /// either.
-        follow_users(UsersClient, FollowUsersRequest, IfNotDone) -> FollowUsersResponse;
-        /// Returns a page of users and roles.
-        read_users(UsersClient, pb::ReadUsersRequest, Freely) -> pb::ReadUsersResponse;
     }
 
     /// Changes members and alarms. Not repeated once it may have been executed, because the second time it is an error.
@@ -270,22 +243,6 @@ impl PlacementClient {
             let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
             let request = self.signed(ChangeMembersRequest { patience_ms: timeout_ms, ..request.clone() });
             async move { MembersClient::new(channel).change_members(request).await }
-        };
-        Box::pin(self.call(CallRetryPolicy::IfNotDone, deadline, send, |response| response.header.as_ref())).await
-    }
-
-    /// Has the leader compare the replicas of a region, or of all if `region_id` is 0. That reads all their data, so it is not repeated
-    /// once it may have begun. Time is limited as in [`Self::change_members`].
-    pub async fn compare_replicas(
-        &self,
-        region_id: u64,
-        deadline: Instant,
-    ) -> Result<pb::CompareReplicasResponse, ClientError> {
-        let send = move |channel| {
-            let left = deadline.saturating_duration_since(Instant::now()) * 19 / 20;
-            let request = self.signed(pb::CompareReplicasRequest { region_id, patience_ms: left.as_millis() as u64 });
-            let mut client = ComparisonClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            async move { client.compare_replicas(request).await }
         };
         Box::pin(self.call(CallRetryPolicy::IfNotDone, deadline, send, |response| response.header.as_ref())).await
     }
@@ -376,7 +333,11 @@ impl PlacementClient {
         self.record_member(member, &header).err()
     }
 
-    async fn call<R, F>(
+    /// Calls the leader. `send` makes one attempt at one member, with a [signed](Self::signed) request.
+    ///
+    /// # Errors
+    /// If no leader responds before the deadline, or the leader rejects the call.
+    pub async fn call<R, F>(
         &self,
         repeat: CallRetryPolicy,
         deadline: Instant,

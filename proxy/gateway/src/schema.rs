@@ -4,7 +4,8 @@
 
 use std::sync::LazyLock;
 
-use braid_proto::{admin, etcd};
+use braid_control::admin;
+use braid_proto::etcd;
 use prost_reflect::{
     self as reflect, Cardinality, DescriptorPool, EnumDescriptor, FieldDescriptor, MessageDescriptor, MethodDescriptor,
 };

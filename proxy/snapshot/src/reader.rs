@@ -10,13 +10,14 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_bolt::{BoltDatabase, BoltReadError, BucketCursor, ReadAtOffset};
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{RestorePart, RestoredLease, UserChange};
 use braid_proto::etcd::authpb::{Role, User};
 use braid_proto::etcd::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestorePart, RestoredChange, RestoredLease, RestoredTxn, UserChange};
+use braid_proto::pb::{RestoredChange, RestoredTxn};
 use prost::Message;
 use ring::digest;
 use thiserror::Error;

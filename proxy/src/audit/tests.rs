@@ -1,8 +1,9 @@
 //! The contents of audit records.
 
+use braid_control::pb;
+use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, ResponseOp};
 use braid_proto::key::user_key;
-use braid_proto::{error, pb};
 use braid_scripts::rng::TestRng;
 use serde_json::{Value, json};
 

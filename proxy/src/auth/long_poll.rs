@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_auth::{AuthRowError, AuthRowKey, AuthStore, PageReader};
+use braid_control::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::cluster_version::Gate;
 use braid_proto::election_timing::{plus_elections, plus_round_trips};
 use braid_proto::id::ClusterId;
-use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use braid_store_client::trace::{self, RequestPhase};
@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use super::{Auth, AuthCache, OFF, ON, RightsAge, UNHEARD};
+use crate::control_calls::ControlCalls as _;
 
 /// Time limit for a response. Placement delays it for up to a second.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2_000);

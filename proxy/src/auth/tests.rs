@@ -4,14 +4,14 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Barrier;
 
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{FollowUsersResponse, TokenKey};
 use braid_proto::etcd::authpb::{Permission, permission::Type};
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest, WatchCreateRequest, WatchRequest,
 };
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{FollowUsersResponse, TokenKey};
 use braid_world::world::{self, SimulatedEnv};
 
 use super::watch_authorizer::WatchAuthorizer;

@@ -206,9 +206,9 @@ fn read(prefix: &str, token: &str, ttl_ms: u64, auth_store: &AuthStore) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use braid_control::pb::TokenKey;
+    use braid_control::pb::user_change::Change;
     use braid_proto::etcd::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest};
-    use braid_proto::pb::TokenKey;
-    use braid_proto::pb::user_change::Change;
 
     use super::*;
 

@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
-use braid_proto::command_version::outdated_request;
-use braid_proto::key::{KeyRange, strip_user};
-use braid_proto::pb::archival_server::Archival;
-use braid_proto::pb::destination_hold_request::Change;
-use braid_proto::pb::{
+use braid_control::command_version::outdated_request;
+use braid_control::pb::archival_server::Archival;
+use braid_control::pb::destination_hold_request::Change;
+use braid_control::pb::{
     DestinationHoldRequest, DestinationHoldResponse, FollowedRequest, FollowedResponse, KeepHistoryRequest,
     KeepHistoryResponse, ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease,
-    VersionsResponse,
 };
+use braid_proto::key::{KeyRange, strip_user};
+use braid_proto::pb::VersionsResponse;
 use braid_store_client::read_revision;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
@@ -25,6 +25,7 @@ use super::{PAGES_READY, PageSink, history_hold, leases, must_be_whole, overtake
 use crate::audit::{self, Pollers};
 use crate::backup::settings;
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 
 /// Maximum length of the name of a backup's place, in bytes.
 const PLACE_BYTES_MAX: usize = 1_024;

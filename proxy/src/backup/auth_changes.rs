@@ -3,12 +3,12 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_auth::AuthStore;
+use braid_control::pb::UserChange;
+use braid_control::pb::user_change::Change;
 use braid_proto::etcd::authpb::UserAddOptions;
 use braid_proto::etcd::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
-use braid_proto::pb::UserChange;
-use braid_proto::pb::user_change::Change;
 
 /// The changes that create `auth_store`.
 pub fn changes(auth_store: &AuthStore) -> Vec<UserChange> {

@@ -3,11 +3,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use braid_proto::pb::HoldHistoryRequest;
+use braid_control::pb::HoldHistoryRequest;
 use braid_store_client::deadline::Timeouts;
 use tokio::time::sleep;
 
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 
 /// Shorter calls take no hold. Stores keep compacted history for far longer than this unasked (rule C1).
 const HOLD_AFTER: Duration = Duration::from_secs(2);

@@ -1,12 +1,13 @@
 //! The cluster settings that backups contain and restores apply: those that administrators have set for schedulers (`braid admin scheduler
 //! set`). The number of replicas is not restored; it depends on the servers of the new cluster.
 
-use braid_proto::pb::{RestoredSetting, SchedulerListRequest, SchedulerSetRequest};
+use braid_control::pb::{RestoredSetting, SchedulerListRequest, SchedulerSetRequest};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::placement_unavailable;
 use tonic::Status;
 
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 
 /// The setting that is not restored.
 const REPLICAS: &str = "replicas";

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
+use braid_control::admin::messages;
+use braid_control::pb::admin_server::Admin;
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::pb::admin_server::Admin;
-use braid_proto::{error, pb};
+use braid_proto::error;
 use tonic::{Request, Response, Status};
 
 use crate::audit;
 use crate::auth::{RightsAge, UserCredentials};
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 use redact::Redact as _;
 
 mod redact;
@@ -88,14 +90,14 @@ macro_rules! forward {
     ($($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident: $kind:ident, $repeat:ident;)*) => {
         #[tonic::async_trait]
         impl Admin for AdminForwarder {
-            $(async fn $method(&self, request: Request<pb::$request>) -> Result<Response<pb::$response>, Status> {
+            $(async fn $method(&self, request: Request<messages::$request>) -> Result<Response<messages::$response>, Status> {
                 hand_on!($kind: self, request, $method)
             })*
         }
     };
 }
 
-braid_proto::admin_calls!(forward);
+braid_control::admin_calls!(forward);
 
 /// The error for an administrator if placement has rejected the request or not responded.
 pub fn admin_error(error: ClientError) -> Status {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::pool::PoolPeer;
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::bundle_client::BundleClient;
+use braid_control::pb::bundle_server::Bundle;
+use braid_control::pb::{
+    DescribeRequest, DescribeResponse, HealthRequest, HealthResponse, KnownProcess, StoreListRequest, StoreState,
+};
 use braid_placement_client::CLUSTER_KEY;
 use braid_proto::address::host_port;
 use braid_proto::frozen_text::USERS_UNKNOWN;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::bundle_client::BundleClient;
-use braid_proto::pb::bundle_server::Bundle;
-use braid_proto::pb::{
-    DescribeRequest, DescribeResponse, HealthRequest, HealthResponse, KnownProcess, StoreListRequest, StoreState,
-};
 use braid_store_client::deadline::Timeouts;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::RightsAge;
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 
 /// The longest wait for another process. The caller's timeout is usually shorter.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use braid_control::pb::inspect_server::Inspect;
+use braid_control::pb::{CancelRemovalRequest, CancelRemovalResponse, RegionCheckRequest, RegionCheckResponse};
 use braid_proto::pb::change_members_request::Change;
-use braid_proto::pb::inspect_server::Inspect;
-use braid_proto::pb::{CancelRemovalRequest, CancelRemovalResponse, RegionCheckRequest, RegionCheckResponse};
 use braid_store_client::deadline::Timeouts;
 use tonic::{Request, Response, Status};
 
@@ -12,6 +12,7 @@ use crate::cluster::admin::admin_error;
 use crate::cluster::hash_kv::HASHING_MAX;
 use crate::cluster::members;
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 
 pub struct InspectService {
     context: Arc<ProxyContext>,

@@ -1,6 +1,6 @@
 //! Why a cluster is closed to its clients, and the errors that they get. Clients retry these. `crate::context::closed` has the rules.
 
-use braid_proto::alarm::LEFT;
+use braid_control::alarm::LEFT;
 use braid_proto::error::EtcdStatus;
 use braid_proto::pb::{ClosedBy, RaisedAlarm};
 use tonic::Code;

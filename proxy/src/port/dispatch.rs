@@ -14,8 +14,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use braid_common::audit::{AuditRecord, RemoteCaller, has_file};
 use braid_common::budget::{self, MemoryBudget};
+use braid_control::audit::{AuditRecord, RemoteCaller, has_file};
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use braid_proto::pb::ClientBound;

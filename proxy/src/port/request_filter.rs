@@ -16,7 +16,7 @@
 //! The server's own pages are no exception, because they use JSON. A page from a domain that was pointed to this machine looks like one of
 //! them.
 
-use braid_proto::command_version;
+use braid_control::command_version;
 use http::header::{CONTENT_TYPE, LOCATION, ORIGIN, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use tonic::Status;

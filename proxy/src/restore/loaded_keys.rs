@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 
+use braid_control::pb::ListRestoredResponse;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::key::{KeyRange, strip_user, user_key};
-use braid_proto::pb::{LeaseRange, ListRestoredResponse, UsedLeasesRequest, region_request, region_response};
+use braid_proto::pb::{LeaseRange, UsedLeasesRequest, region_request, region_response};
 use braid_store_client::regions::{CallError, RegionCall};
 use bytes::Bytes;
 use futures::future::BoxFuture;

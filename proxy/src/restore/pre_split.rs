@@ -4,14 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_control::pb::{AdminSplitRequest, OperatorListRequest, ScatterRequest};
 use braid_placement_client::PlacementClient;
 use braid_proto::key::user_key;
 use braid_proto::length_limits::SPLIT_KEY_BYTES_MAX;
-use braid_proto::pb::{AdminSplitRequest, OperatorListRequest, ScatterRequest};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::control_calls::ControlCalls as _;
 
 /// Maximum number of splits. Larger regions are split when they have grown.
 const CUTS_MAX: usize = 1_024;

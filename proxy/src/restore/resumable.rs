@@ -9,20 +9,21 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::admin::RESTORED_RANGES_MAX;
+use braid_control::admin::RESTORED_RANGES_MAX;
+use braid_control::pb::checkpoint_restore_request::Change;
+use braid_control::pb::standby_report::Finding;
+use braid_control::pb::user_change::Change as AuthChange;
+use braid_control::pb::{
+    BeginRestoreRequest, BeginRestoreResponse, CheckpointRestoreRequest, CheckpointRestoreResponse,
+    CompactRestoreRequest, FinishRestoreRequest, GetRestoreResponse, LeaseSpan, ListRestoredRequest,
+    ListRestoredResponse, LoadRestoreRequest, MetadataContent, ReadRestoredRequest, RestoreCheckpoint, RestoreDone,
+    RestoreEnd, RestorePart, RestoreProgress, RestoredLease, Standby, StandbyReport,
+};
 use braid_proto::cluster_version::Gate;
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::frozen_text::WATCHED;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::checkpoint_restore_request::Change;
-use braid_proto::pb::standby_report::Finding;
-use braid_proto::pb::user_change::Change as AuthChange;
-use braid_proto::pb::{
-    BeginRestoreRequest, BeginRestoreResponse, CheckpointRestoreRequest, CheckpointRestoreResponse,
-    CompactRestoreRequest, FinishRestoreRequest, GetRestoreResponse, LeaseRange, LeaseSpan, ListRestoredRequest,
-    ListRestoredResponse, LoadRestoreRequest, MetadataContent, ReadRestoredRequest, RestoreCheckpoint, RestoreDone,
-    RestoreEnd, RestorePart, RestoreProgress, RestoredLease, Standby, StandbyReport,
-};
+use braid_proto::pb::LeaseRange;
 use braid_store_client::read_revision::{self, placement_unavailable};
 use tokio::time::sleep;
 use tonic::{Code, Status, Streaming};
@@ -34,6 +35,7 @@ use super::{
 };
 use crate::backup::timeouts;
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 use crate::restore_secret::SecretDigest;
 
 const SOURCE_BYTES_MAX: usize = 1_024;

@@ -9,15 +9,16 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_auth::{AuthStore, ROOT};
+use braid_control::loss;
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{ChangeUsersRequest, UserChange};
 use braid_proto::cluster_version::Gate;
+use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
 };
 use braid_proto::key::KeyRange;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{ChangeUsersRequest, UserChange};
-use braid_proto::{error, loss};
 use braid_store_client::read_revision::placement_unavailable;
 use braid_world::world;
 use prost::Message as _;
@@ -26,6 +27,7 @@ use tonic::Status;
 use super::{until_accepted, until_known};
 use crate::backup::{auth_changes, timeouts, users};
 use crate::context::ProxyContext;
+use crate::control_calls::ControlCalls as _;
 
 /// Errors which say that a change was made before.
 const REPEATED: [error::EtcdStatus; 4] =

@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use braid_common::budget::MemoryBudget;
-use braid_proto::admin::HELD_HISTORY;
+use braid_control::admin::HELD_HISTORY;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, WatchRequest};
 use braid_store_client::read_revision::ReadBound;

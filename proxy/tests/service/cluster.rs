@@ -8,18 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_common::budget::{MemoryBudget, MemoryCharge};
+use braid_control::pb::admin_server::{Admin, AdminServer};
+use braid_control::pb::backup_state_server::{BackupState, BackupStateServer};
+use braid_control::pb::users_server::{Users, UsersServer};
 use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::MemberListRequest;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::admin_server::{Admin, AdminServer};
-use braid_proto::pb::backup_state_server::{BackupState, BackupStateServer};
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::{Members, MembersServer};
 use braid_proto::pb::placement_server::{Placement, PlacementServer};
 use braid_proto::pb::sequencer_server::{Sequencer, SequencerServer};
-use braid_proto::pb::users_server::{Users, UsersServer};
 use braid_proto::pb::*;
 use braid_proxy::config::CALL_BYTES;
 use braid_proxy::port::serve::accept::ClientAcceptor;
@@ -500,9 +500,9 @@ impl Admin for FakePlacement {
 
     async fn peer_credential(
         &self,
-        _: Request<braid_proto::pb::PeerCredentialRequest>,
-    ) -> Result<Response<braid_proto::pb::PeerCredentialResponse>, Status> {
-        Ok(Response::new(braid_proto::pb::PeerCredentialResponse { header: self.header(), ..Default::default() }))
+        _: Request<braid_control::pb::PeerCredentialRequest>,
+    ) -> Result<Response<braid_control::pb::PeerCredentialResponse>, Status> {
+        Ok(Response::new(braid_control::pb::PeerCredentialResponse { header: self.header(), ..Default::default() }))
     }
 
     async fn upgrade_hold(&self, _: Request<UpgradeHoldRequest>) -> Result<Response<UpgradeHoldResponse>, Status> {

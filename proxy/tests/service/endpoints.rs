@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::budget::is_rejection;
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::{AdminSplitRequest, RegionListRequest, StoreListRequest, UserRow};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
@@ -14,7 +16,6 @@ use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::etcd::v3electionpb::CampaignRequest;
 use braid_proto::etcd::v3electionpb::election_client::ElectionClient;
 use braid_proto::pb;
-use braid_proto::pb::admin_client::AdminClient;
 use braid_proxy::ProxyConfig;
 use braid_proxy::config::LocalStoreStatus;
 use futures::StreamExt as _;
@@ -285,19 +286,19 @@ async fn what_is_missing_says_so() {
 async fn admin_calls_go_to_placement() {
     let mut cluster = Cluster::impatient(Duration::from_millis(300)).await;
     let mut client = AdminClient::new(cluster.channel().await);
-    let stores = client.store_list(pb::StoreListRequest {}).await.expect("served").into_inner().stores;
+    let stores = client.store_list(StoreListRequest {}).await.expect("served").into_inner().stores;
     assert_eq!(stores[0].state, "up");
     let split = client
-        .region_split(pb::AdminSplitRequest { key: "k".into(), ..Default::default() })
+        .region_split(AdminSplitRequest { key: "k".into(), ..Default::default() })
         .await
         .expect("served")
         .into_inner();
     assert_eq!(split.failed, "cannot split at b\"k\"");
     let regions =
-        client.region_list(pb::RegionListRequest { start: "b".into(), end: "a".into(), ..Default::default() }).await;
+        client.region_list(RegionListRequest { start: "b".into(), end: "a".into(), ..Default::default() }).await;
     fails(regions, Code::InvalidArgument, "no such range");
     cluster.kill_placement();
-    let status = client.store_list(pb::StoreListRequest {}).await.expect_err("nobody answers");
+    let status = client.store_list(StoreListRequest {}).await.expect_err("nobody answers");
     assert_eq!(status.code(), Code::Unavailable);
     assert!(status.message().starts_with("braid: no placement leader among 127.0.0.1:"), "{}", status.message());
 }
@@ -326,7 +327,7 @@ async fn a_proxy_that_cannot_load_its_users_is_not_ready() {
     let mut client = HealthClient::new(cluster.channel().await);
     let mut changes = client.watch(HealthCheckRequest::default()).await.expect("served").into_inner();
     next_status_is(&mut changes, ServingStatus::Serving).await;
-    *cluster.placement.user_pages.lock() = Some(vec![pb::UserRow { name: "?".into(), value: None }]);
+    *cluster.placement.user_pages.lock() = Some(vec![UserRow { name: "?".into(), value: None }]);
     next_status_is(&mut changes, ServingStatus::NotServing).await;
     for path in ["/readyz", "/health", "/health?serializable=true"] {
         let (status, page) = get(&cluster, path).await;
@@ -685,7 +686,7 @@ async fn an_alarm_that_this_server_has_not_heard_of_can_be_disarmed() {
 #[tokio::test]
 async fn an_unfinished_restore_forbids_changes_and_cannot_be_listed_or_disarmed() {
     let cluster = Cluster::local(&[]).await;
-    let restore = braid_proto::alarm::OLD_RESTORE_ALARM;
+    let restore = braid_control::alarm::OLD_RESTORE_ALARM;
     cluster.placement.word.lock().alarms = vec![restore];
     let mut maintenance = MaintenanceClient::new(cluster.channel().await);
     assert!(maintenance.alarm(AlarmRequest::default()).await.expect("served").into_inner().alarms.is_empty());

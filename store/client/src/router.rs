@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Region, RegionListRequest, RouteRequest};
+use braid_proto::pb::{Region, RouteRequest};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use thiserror::Error;
@@ -146,9 +146,10 @@ impl Router {
     /// # Errors
     /// If placement does not answer before the deadline.
     pub async fn locate(&self, region: RegionId, deadline: Instant) -> Result<Option<KeyRange>, ClientError> {
-        let request = RegionListRequest { region_id: region.0, ..RegionListRequest::default() };
-        let listed = self.placement.region_list(request, deadline).await?.regions;
-        let found = listed.into_iter().filter_map(|state| state.report?.region).find(|found| found.id == region.0);
+        let stores_version = self.stores_version.load(Ordering::Relaxed);
+        let request = RouteRequest { key: Bytes::new(), limit: ROUTES_PAGE, region_id: region.0, stores_version };
+        let routes = self.placement.get_routes(request, deadline).await?.routes;
+        let found = routes.into_iter().filter_map(|route| route.region).find(|found| found.id == region.0);
         let range = found.as_ref().map(Region::range);
         self.learn(found.into_iter().collect());
         Ok(range)
@@ -166,7 +167,8 @@ impl Router {
             return Ok(());
         }
         let stores_version = self.stores_version.load(Ordering::Relaxed);
-        let request = RouteRequest { key: Bytes::copy_from_slice(key), limit: ROUTES_PAGE, stores_version };
+        let request =
+            RouteRequest { key: Bytes::copy_from_slice(key), limit: ROUTES_PAGE, region_id: 0, stores_version };
         let answer = self.placement.get_routes(request, deadline).await?;
         metrics::counter!("braid_proxy_route_refreshes_total").increment(1);
         if !answer.not_ready.is_empty() {

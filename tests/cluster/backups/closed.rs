@@ -3,9 +3,18 @@
 use std::path::Path;
 use std::time::Duration;
 
+use braid_control::admin::RESTORE_SECRET;
+use braid_control::pb::archival_client::ArchivalClient;
+use braid_control::pb::restoration_client::RestorationClient;
+use braid_control::pb::standby_report::Finding;
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{
+    BeginRestoreRequest, ChangeUsersRequest, FinishRestoreRequest, GetRestoreRequest, ListRestoredRequest,
+    LoadRestoreRequest, MetadataContent, ReadOthersRequest, ReadRestoredRequest, ReadVersionsRequest, RestoreEnd,
+    RestorePart, RestoreProgress, RestoredLease, SourceRoot, Standby, StandbyMetadata, StandbyReport, UserChange,
+};
 use braid_loadtest::process::ChildProcess;
 use braid_placement_client::PlacementClient;
-use braid_proto::admin::RESTORE_SECRET;
 use braid_proto::error::USER_EMPTY;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -14,16 +23,7 @@ use braid_proto::etcd::etcdserverpb::{
     AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest, AuthenticateRequest, HashKvRequest, RangeRequest,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::pb::archival_client::ArchivalClient;
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::standby_report::Finding;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{
-    BeginRestoreRequest, ChangeUsersRequest, FinishRestoreRequest, GetRestoreRequest, ListRestoredRequest,
-    LoadRestoreRequest, MetadataContent, ReadOthersRequest, ReadRestoredRequest, ReadVersionsRequest, RestoreEnd,
-    RestorePart, RestoreProgress, RestoredChange, RestoredLease, RestoredTxn, SourceRoot, Standby, StandbyMetadata,
-    StandbyReport, UserChange,
-};
+use braid_proto::pb::{RestoredChange, RestoredTxn};
 use etcd_client::{Client, Error, Txn, TxnOp, WatchOptions};
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -272,7 +272,7 @@ fn stranger_cannot_list_or_open_the_standby_of_a_cluster_with_users() {
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let mut restore = RestorationClient::connect(url.clone()).await.expect("a connection");
         let last = restore.get_restore(GetRestoreRequest {}).await.expect("it is known").into_inner();
-        let braid_proto::pb::RestoreCheckpoint { source, progress, .. } = last.checkpoint.expect("a standby");
+        let braid_control::pb::RestoreCheckpoint { source, progress, .. } = last.checkpoint.expect("a standby");
         let part = Some(RestorePart { end: Some(RestoreEnd::default()), ..RestorePart::default() });
         let finish = FinishRestoreRequest { source: source.clone(), part, progress, ..Default::default() };
         let login = AuthenticateRequest { name: "root".to_owned(), password: "new".to_owned() };

@@ -5,17 +5,18 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
+use braid_control::pb::restoration_client::RestorationClient;
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{
+    BeginRestoreRequest, FinishRestoreRequest, GetRestoreRequest, LoadRestoreRequest, RestoreEnd, RestorePart,
+    UserChange,
+};
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
 use braid_placement_client::{RevisionClient, RevisionClientConfig};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AuthUserAddRequest;
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{
-    BeginRestoreRequest, FinishRestoreRequest, GetRestoreRequest, LoadRestoreRequest, RestoreEnd, RestorePart,
-    RestoredChange, RestoredTxn, UserChange,
-};
+use braid_proto::pb::{RestoredChange, RestoredTxn};
 use braid_snapshot::reader::EtcdSnapshot;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;

@@ -1,7 +1,7 @@
 //! A second cluster moves into one that is in use, and `braid admin usage` shows both.
 
-use braid_proto::pb::BeginRestoreRequest;
-use braid_proto::pb::restoration_client::RestorationClient;
+use braid_control::pb::BeginRestoreRequest;
+use braid_control::pb::restoration_client::RestorationClient;
 use serde_json::json;
 
 use crate::api::etcdctl::Etcdctl;

@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::sync::Arc;
 
-use braid_proto::admin::RESTORE_SECRET;
+use braid_control::admin::RESTORE_SECRET;
+use braid_control::pb::restoration_client::RestorationClient;
+use braid_control::pb::{LoadRestoreRequest, ReadRestoredRequest, RestorePart, RestoreProgress};
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{
-    LoadRestoreRequest, ReadRestoredRequest, RestorePart, RestoreProgress, RestoredChange, RestoredTxn,
-};
+use braid_proto::pb::{RestoredChange, RestoredTxn};
 use etcd_client::{Client, PutOptions, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_control::pb::FollowedRequest;
+use braid_control::pb::archival_client::ArchivalClient;
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
-use braid_proto::pb::archival_client::ArchivalClient;
-use braid_proto::pb::{FollowedRequest, FollowingBackup};
+use braid_proto::pb::FollowingBackup;
 use braid_scripts::rng::TestRng;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;

@@ -5,8 +5,8 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 
+use braid_control::admin::HELD_HISTORY;
 use braid_loadtest::process::ChildProcess;
-use braid_proto::admin::HELD_HISTORY;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use serde_json::Value;
 

@@ -6,12 +6,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use braid_control::pb::restoration_client::RestorationClient;
+use braid_control::pb::{GetRestoreRequest, LoadRestoreRequest, RestorePart, RestoreProgress};
 use braid_loadtest::process::ChildProcess;
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{
-    GetRestoreRequest, LoadRestoreRequest, RestorePart, RestoreProgress, RestoredChange, RestoredTxn,
-};
+use braid_proto::pb::{RestoredChange, RestoredTxn};
 
 use crate::api::etcdctl::Etcdctl;
 use crate::backups::closed::wait_until_probed;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use braid_proto::pb::RestoreEnd;
-use braid_proto::pb::restoration_client::RestorationClient;
+use braid_control::pb::RestoreEnd;
+use braid_control::pb::restoration_client::RestorationClient;
 use etcd_client::{Client, ConnectOptions, Error, ProclaimOptions, PutOptions, Txn, TxnOp};
 use serde_json::{Value, json};
 use tonic::transport::Endpoint;

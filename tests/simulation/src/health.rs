@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use braid_control::pb::{HealthFinding, HealthResponse};
 use braid_judges::Violation;
-use braid_proto::pb::{HealthFinding, HealthResponse};
 
 use crate::net::ComputerId;
 

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use braid_control::alarm::UNFINISHED_MOVE;
 use braid_host::memory_disk::unmount_all;
 use braid_judges::{Random, Violation};
-use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::etcd::authpb::UserAddOptions;
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;

@@ -5,11 +5,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::future::ready;
 use std::sync::Arc;
 
+use braid_control::pb::{BalanceResponse, HealthResponse, StoreListResponse};
 use braid_proto::error;
 use braid_proto::pb::{
-    BalanceResponse, FeedMessage, HealthResponse, MemberSupport, NotLeader, NumberRequest, NumberResponse, Refusal,
-    RegionRequest, RegionResponse, StoreListResponse, WatchFeed, WatchOrder, feed_message, refusal, region_request,
-    region_response,
+    FeedMessage, MemberSupport, NotLeader, NumberRequest, NumberResponse, Refusal, RegionRequest, RegionResponse,
+    WatchFeed, WatchOrder, feed_message, refusal, region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, InProcessSequencer, RegionService};
 use braid_world::world;

@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use braid_proto::pb::{BalanceResponse, RegionState};
+use braid_control::pb::{BalanceResponse, RegionState};
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use braid_control::pb::BalanceResponse;
 use braid_proto::frozen_text::TOO_EARLY;
-use braid_proto::pb::BalanceResponse;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use braid_control::pb::RegionState;
 use braid_proto::id::{PeerId, RegionId, StoreId};
-use braid_proto::pb::{Peer, RegionState, Route};
+use braid_proto::pb::{Peer, Route};
 
 use super::super::priority::PlanPriority;
 use super::super::step::SplitAt;

@@ -1,6 +1,7 @@
 //! The region map, report by report.
 
-use braid_proto::pb::{Peer, RegionEpoch, RegionReport, RegionState};
+use braid_control::pb::RegionState;
+use braid_proto::pb::{Peer, RegionEpoch, RegionReport};
 use bytes::Bytes;
 
 use super::*;

@@ -1,8 +1,8 @@
 //! Whether a drain can finish, and whether the cluster tolerates fewer failures afterwards.
 
+use braid_control::pb::{Risk, StoreState};
 use braid_proto::byte_size::rounded;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{Risk, StoreState};
 use braid_proto::text::counted;
 
 use super::{ClusterLists, RiskKind, is_full, is_up};

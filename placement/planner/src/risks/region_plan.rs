@@ -1,9 +1,10 @@
 //! What adding, moving or removing one replica does to a region, and what a merge does.
 
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{AddPeer, MergeInto, MovePeer, RegionPlanRequest, RemovePeer, Risk};
 use braid_proto::byte_size::rounded;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{AddPeer, MergeInto, MovePeer, Region, RegionPlanRequest, RegionReport, RemovePeer, Risk};
+use braid_proto::pb::{Region, RegionReport};
 
 use super::removal::fault_tolerance;
 use super::{ClusterLists, RiskKind, voters};

@@ -1,8 +1,9 @@
 //! What is left of the data after a store is removed, or after the replication factor is changed.
 
+use braid_control::pb::Risk;
 use braid_proto::id::StoreId;
 use braid_proto::key::strip_user;
-use braid_proto::pb::{Region, Risk};
+use braid_proto::pb::Region;
 use braid_proto::quota::escape;
 use braid_proto::text::counted;
 use bytes::Bytes;
@@ -115,7 +116,7 @@ fn keys(region: &Region) -> String {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::RegionState;
+    use braid_control::pb::RegionState;
 
     use super::*;
     use crate::risks::fixture::kinds;

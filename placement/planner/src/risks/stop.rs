@@ -15,15 +15,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use braid_control::pb::{MemberState, Processes, Risk, StopProcesses, StoreState};
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{MemberState, Peer, Processes, Region, RegionReport, Risk, StopProcesses, StorePace, StoreState};
-use braid_proto::slow_thresholds::{LAGGING_APPLY_MS, STALLED_SYNC_MS};
+use braid_proto::pb::{Peer, Region, RegionReport, StorePace};
 use braid_proto::text::counted;
 
 use super::{ClusterLists, RiskKind, is_full, is_removed, is_up, listed};
 
 /// Two heartbeats of a store. By then, leaders also know what a restarted store lacks.
 pub const REPORT_AGE: Duration = Duration::from_secs(2);
+/// A disk whose syncs take this long is stalled: no quorum can rely on it.
+const STALLED_SYNC_MS: u32 = 1_000;
+/// A store that needs this long to apply an entry lags. A burst of writes takes less.
+pub const LAGGING_APPLY_MS: u32 = 5_000;
+const _: () = assert!(crate::schedulers::slow_stores::SLOW_MS < STALLED_SYNC_MS);
 /// The fewest voters of which one can be spared.
 const VOTERS_MIN: usize = 3;
 /// The flaw of a process in [`StopProcesses::without`].

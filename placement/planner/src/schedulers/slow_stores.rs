@@ -22,12 +22,26 @@ use std::fmt;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::StorePace;
-use braid_proto::slow_thresholds::{
-    BUSY_PERCENT, DEGRADED_SYNC_MS, OCCUPIED_PERCENT, SATURATED_PERCENT, SLOW_MS, SLOW_ROUND_TRIP_MS,
-};
+use braid_proto::slow_thresholds::{DOUBTFUL_SYNC_MS, SATURATED_PERCENT, SATURATED_SYNC_MS};
 
 use crate::map::{RegionMap, StoreAvailability, StoreView};
 pub use crate::store_condition::{LatencyKind, Slowness};
+
+/// A store with such syncs is slow if they last, and if stores that write as much sync much faster.
+const DEGRADED_SYNC_MS: u32 = 40;
+/// A store with such syncs, or whose raft thread wakes up this late, is slow.
+pub(crate) const SLOW_MS: u32 = 100;
+/// The same for round trips. Stores at most distant sites answer sooner.
+const SLOW_ROUND_TRIP_MS: u32 = 150;
+/// A store that uses this much of its CPU cannot take all the leaders of a busy one.
+const OCCUPIED_PERCENT: u32 = 35;
+/// From this usage on, a store delays its own work.
+const BUSY_PERCENT: u32 = 60;
+// A slow store has recovered at half of the limit. Its disk must be tested until then.
+const _: () = assert!(DOUBTFUL_SYNC_MS <= DEGRADED_SYNC_MS / 2 && DEGRADED_SYNC_MS < SLOW_MS);
+// Cheap reactions come first. Leaders leave a store last.
+const _: () = assert!(SATURATED_SYNC_MS < SLOW_MS / 2 && SLOW_MS <= SLOW_ROUND_TRIP_MS);
+const _: () = assert!(OCCUPIED_PERCENT < BUSY_PERCENT && BUSY_PERCENT < SATURATED_PERCENT);
 
 /// From this multiple of the median on, a store is much slower.
 const FACTOR: u32 = 5;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_control::pb::FaultTolerance;
 use braid_proto::id::StoreId;
-use braid_proto::pb::FaultTolerance;
 use braid_scripts::rng::TestRng;
 
 use super::sim::{Sim, config, labels};

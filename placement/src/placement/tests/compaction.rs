@@ -1,13 +1,14 @@
 //! Compaction over real raft groups: revisions are checked as in etcd, and every later answer of a sequencer contains the boundary.
 
+use braid_control::pb::backup_state_server::BackupState as _;
+use braid_control::pb::{DestinationHoldRequest, HoldHistoryRequest, destination_hold_request};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AlarmType;
-use braid_proto::pb::backup_state_server::BackupState as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::{
-    AwaitDroppedRequest, ChangeMembersRequest, CompactRequest, CompactResponse, DestinationHoldRequest, EtcdError,
-    HoldHistoryRequest, NumberRequest, NumberResponse, RaisedAlarm, destination_hold_request,
+    AwaitDroppedRequest, ChangeMembersRequest, CompactRequest, CompactResponse, EtcdError, NumberRequest,
+    NumberResponse, RaisedAlarm,
 };
 
 use super::*;

@@ -1,13 +1,12 @@
 //! Replicas are compared on request, and a difference is believed only if nothing else explains it.
 
+use braid_control::pb::checked_region::Verdict;
+use braid_control::pb::comparison_server::Comparison as _;
+use braid_control::pb::{CompareReplicasRequest, RegionCheckResponse};
 use braid_proto::id::RegionId;
 use braid_proto::pb::change_members_request::Change;
-use braid_proto::pb::checked_region::Verdict;
-use braid_proto::pb::comparison_server::Comparison as _;
 use braid_proto::pb::refusal::Reason;
-use braid_proto::pb::{
-    Audit, CompareReplicasRequest, HashResponse, HashedPiece, Refusal, RegionCheckResponse, TimedOut, region_response,
-};
+use braid_proto::pb::{Audit, HashResponse, HashedPiece, Refusal, TimedOut, region_response};
 
 use super::scheduling::{World, paused};
 use super::*;

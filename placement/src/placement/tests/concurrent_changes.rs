@@ -2,9 +2,10 @@
 
 use std::pin::pin;
 
+use braid_control::pb::admin_server::Admin as _;
+use braid_control::pb::{RecoverRequest, StoreSetRequest};
 use braid_proto::id::StoreId;
-use braid_proto::pb::admin_server::Admin as _;
-use braid_proto::pb::{CensusPart, HeldReplica, Holdings, RecoverRequest, StoreSetRequest};
+use braid_proto::pb::{CensusPart, HeldReplica, Holdings};
 use futures::{FutureExt as _, poll};
 
 use super::removal::silence;

@@ -1,8 +1,8 @@
 //! A cluster of the previous release becomes safe when its version rises, and says so beforehand.
 
-use braid_proto::pb::admin_server::Admin as _;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{HealthRequest, UpgradeStatusRequest};
+use braid_control::pb::admin_server::Admin as _;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{HealthRequest, UpgradeStatusRequest};
 
 use super::scheduling::{World, lively};
 use super::*;

@@ -1,10 +1,11 @@
 //! The services over gRPC.
 
-use braid_proto::pb::admin_client::AdminClient;
+use braid_control::pb::FollowUsersRequest;
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::users_client::UsersClient;
+use braid_proto::pb::NumberRequest;
 use braid_proto::pb::placement_client::PlacementClient;
 use braid_proto::pb::sequencer_client::SequencerClient;
-use braid_proto::pb::users_client::UsersClient;
-use braid_proto::pb::{FollowUsersRequest, NumberRequest};
 use futures::{StreamExt as _, stream};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;

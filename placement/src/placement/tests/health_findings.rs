@@ -1,16 +1,14 @@
 //! What administrators read first when servers and stores fail, one or two at a time.
 
+use braid_control::pb::admin_server::Admin as _;
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::{DryRunRequest, HealthRequest, Processes, StopProcesses, StoreSetRequest};
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::StoreId;
-use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::change_members_request::Change;
-use braid_proto::pb::dry_run_request::Order;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::store_stats::Full;
-use braid_proto::pb::{
-    ChangeMembersRequest, DryRunRequest, HealthRequest, Processes, ProxyHeartbeatRequest, RaisedAlarm, StopProcesses,
-    StoreSetRequest, StoreStats,
-};
+use braid_proto::pb::{ChangeMembersRequest, ProxyHeartbeatRequest, RaisedAlarm, StoreStats};
 
 use super::removal::silence;
 use super::scheduling::{World, lively, paused};

@@ -3,8 +3,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::pin::pin;
 
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{SetScheduling, StoreStats};
+use braid_control::pb::SetScheduling;
+use braid_control::pb::placement_command::Op;
+use braid_proto::pb::StoreStats;
 use futures::poll;
 
 use super::*;

@@ -1,10 +1,10 @@
 //! Adding and removing members, as clients request it.
 
-use braid_proto::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::pb::placement_command::Op;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
-use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AddMember, ChangeMembersRequest, ChangeMembersResponse, ListedMember, RaisedAlarm};
 use futures::FutureExt as _;
 

@@ -1,12 +1,12 @@
 //! Orders from administrators, with stores that reject them, move regions and lose responses.
 
-use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::admin_server::Admin as _;
-use braid_proto::pb::refusal::Reason;
-use braid_proto::pb::{
-    AdminSplitRequest, AdminSplitResponse, AdminTransferLeaderRequest, Busy, DiskFull, RegionListRequest, RegionState,
-    StoreListRequest,
+use braid_control::pb::admin_server::Admin as _;
+use braid_control::pb::{
+    AdminSplitRequest, AdminSplitResponse, AdminTransferLeaderRequest, RegionListRequest, RegionState, StoreListRequest,
 };
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::refusal::Reason;
+use braid_proto::pb::{Busy, DiskFull};
 
 use super::*;
 

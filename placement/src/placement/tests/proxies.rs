@@ -3,16 +3,16 @@
 
 use tokio::time::Instant;
 
-use braid_common::backup_status::announced;
+use braid_control::backup_status::announced;
+use braid_control::pb::admin_server::Admin as _;
+use braid_control::pb::backup_state_server::BackupState as _;
+use braid_control::pb::destination_hold_request::Change as HoldChange;
+use braid_control::pb::{DestinationHoldRequest, HealthRequest, HealthResponse};
 use braid_insight::STEP_MS;
 use braid_proto::error;
-use braid_proto::pb::admin_server::Admin as _;
-use braid_proto::pb::backup_state_server::BackupState as _;
-use braid_proto::pb::destination_hold_request::Change as HoldChange;
 use braid_proto::pb::{
-    ClientBound, DestinationHoldRequest, FollowingBackup, HealthRequest, HealthResponse, InsightReportRequest,
-    InsightStep, ProcessVitals, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, Reporter, RunningDelete,
-    StoreFigures, StoreStats, StoreVitals, StoresSize,
+    ClientBound, FollowingBackup, InsightReportRequest, InsightStep, ProcessVitals, ProxyHeartbeatRequest,
+    ProxyHeartbeatResponse, ProxyMember, Reporter, RunningDelete, StoreFigures, StoreStats, StoreVitals, StoresSize,
 };
 
 use super::*;

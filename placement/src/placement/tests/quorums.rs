@@ -1,7 +1,7 @@
 //! Regions that have lost their quorum for good.
 
-use braid_proto::pb::RecoverRequest;
-use braid_proto::pb::admin_server::Admin as _;
+use braid_control::pb::RecoverRequest;
+use braid_control::pb::admin_server::Admin as _;
 
 use super::removal::silence;
 use super::scheduling::{World, paused};

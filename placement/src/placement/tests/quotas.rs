@@ -1,9 +1,9 @@
 //! Quotas outlive the leader, are listed for backups, and have events of their own.
 
-use braid_proto::pb::admin_server::Admin as _;
+use braid_control::pb::admin_server::Admin as _;
+use braid_control::pb::{QuotaListRequest, SchedulerListRequest};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::quota::State;
-use braid_proto::pb::{QuotaListRequest, SchedulerListRequest};
 use braid_proto::quota::{is_setting, setting_name};
 
 use super::scheduling::{World, paused};

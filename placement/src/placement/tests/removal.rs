@@ -1,10 +1,11 @@
 //! Stores that are removed by an administrator, or automatically when another one with the same name replaces them; and removed stores that
 //! come back.
 
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::region_plan_request::Plan as Wanted;
+use braid_control::pb::{MovePeer, RemoveStore};
 use braid_proto::id::StoreId;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::region_plan_request::Plan as Wanted;
-use braid_proto::pb::{ListedMember, MovePeer, RemoveStore};
+use braid_proto::pb::ListedMember;
 use futures::FutureExt as _;
 
 use super::scheduling::{World, paused};

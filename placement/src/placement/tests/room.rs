@@ -1,8 +1,9 @@
 //! The room for new data, as administrators and proxies are told.
 
+use braid_control::pb::StoreListRequest;
+use braid_control::pb::admin_server::Admin as _;
 use braid_proto::id::StoreId;
-use braid_proto::pb::admin_server::Admin as _;
-use braid_proto::pb::{ProxyHeartbeatRequest, StoreListRequest, StoresSize};
+use braid_proto::pb::{ProxyHeartbeatRequest, StoresSize};
 
 use super::scheduling::{World, paused};
 use super::stores::REGION_BYTES;

@@ -1,16 +1,18 @@
 //! The rise of the cluster version, and processes of other releases.
 
 use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER, VersionState};
+use braid_control::pb::admin_server::Admin as _;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{
+    HealthRequest, PendingUpgrade, RemoveStore, SchedulerSetRequest, UpgradeFinalizeRequest, UpgradeHoldRequest,
+    UpgradeStatus, UpgradeStatusRequest,
+};
 use braid_proto::cluster_version::Release;
 use braid_proto::etcd::etcdserverpb::AlarmType;
-use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
-use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    AddMember, ChangeMembersRequest, HealthRequest, JoinRequest, MemberResponse, PendingUpgrade, ProxyHeartbeatRequest,
-    QuotaReport, RaisedAlarm, RemoveStore, SchedulerSetRequest, UpgradeFinalizeRequest, UpgradeHoldRequest,
-    UpgradeStatus, UpgradeStatusRequest,
+    AddMember, ChangeMembersRequest, JoinRequest, MemberResponse, ProxyHeartbeatRequest, QuotaReport, RaisedAlarm,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;

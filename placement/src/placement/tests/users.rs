@@ -1,16 +1,16 @@
 //! Users and roles: a change is answered when it applies everywhere.
 
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::user_change::Change;
+use braid_control::pb::users_server::Users as _;
+use braid_control::pb::{
+    ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ProxyListed, UserChange,
+};
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
 use braid_proto::pb::number_response::Refusal;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::users_server::Users as _;
-use braid_proto::pb::{
-    ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, NumberRequest,
-    ProxyHeartbeatRequest, ProxyListed, ProxyMember, UserChange,
-};
+use braid_proto::pb::{NumberRequest, ProxyHeartbeatRequest, ProxyMember};
 use braid_proto::service::InProcessSequencer as _;
 use futures::FutureExt;
 use tokio::time::Instant;
@@ -146,7 +146,7 @@ async fn proxy_that_misses_auth_enable_is_reported() {
     follow(leader, None).await;
     let named = enable().await.expect_err("it does not know the change");
     assert!(named.message().contains("authentication is enabled, but x1 has not confirmed it"), "{named}");
-    assert!(enabled() && named.metadata().contains_key(braid_proto::admin::TOOK_EFFECT));
+    assert!(enabled() && named.metadata().contains_key(braid_control::admin::TOOK_EFFECT));
     let known = leader.context.replica.read(|state| state.users().version());
     let (again, _) = tokio::join!(enable(), follow(leader, Some(known)));
     assert_eq!(again.expect("it knows the change").error, None);

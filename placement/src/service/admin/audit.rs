@@ -2,9 +2,9 @@
 //!
 //! Calls from proxies are recorded too: any caller could claim to be one.
 
-use braid_common::audit::{AuditKind, AuditRecord, Audited, RemoteCaller};
-use braid_proto::pb;
-use braid_proto::pb::admin_server::Admin;
+use braid_control::admin::messages;
+use braid_control::audit::{AuditKind, AuditRecord, Audited, RemoteCaller};
+use braid_control::pb::admin_server::Admin;
 use tonic::{Request, Response, Status};
 
 use super::AdminService;
@@ -43,11 +43,11 @@ macro_rules! audited {
     ($($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident: $kind:ident, $repeat:ident;)*) => {
         #[tonic::async_trait]
         impl Admin for AuditedAdmin {
-            $(async fn $method(&self, request: Request<pb::$request>) -> Result<Response<pb::$response>, Status> {
+            $(async fn $method(&self, request: Request<messages::$request>) -> Result<Response<messages::$response>, Status> {
                 call!($kind: self, request, $method)
             })*
         }
     };
 }
 
-braid_proto::admin_calls!(audited);
+braid_control::admin_calls!(audited);

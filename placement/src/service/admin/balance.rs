@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use braid_control::pb::BalanceResponse;
 use braid_planner::map::REGION_BYTES_MIN;
 use braid_planner::schedulers::low_space;
 use braid_planner::{Operator, PlanOrigin, Planner, SchedulerKind, StoreAvailability, StoreView};
-use braid_proto::pb::BalanceResponse;
 
 use super::texts;
 use crate::dispatch::OperatorDispatcher;

@@ -1,10 +1,10 @@
 //! Dry runs of orders. An order first passes the same checks as when it is carried out, and [`braid_planner::risks`] then judges it.
 
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::{DryRunRequest, DryRunResponse, RegionListRequest};
 use braid_planner::risks::ClusterLists;
 use braid_planner::risks::stop::REPORT_AGE;
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::dry_run_request::Order;
-use braid_proto::pb::{DryRunRequest, DryRunResponse, RegionListRequest};
 use tokio::time::sleep;
 
 use super::{AdminFailure, members, regions, schedulers, stores};

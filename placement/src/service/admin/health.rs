@@ -14,12 +14,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_control::pb::{HealthFinding, HealthResponse, MemberState};
 use braid_insight::calls::HighFailureRate;
 use braid_insight::vitals::ProxySaturation;
 use braid_planner::{RegionMap, RegionView, SchedulerSettings, StoreAvailability, StoreView};
 use braid_proto::election_timing;
 use braid_proto::id::{PeerId, StoreId, Term};
-use braid_proto::pb::{HealthFinding, HealthResponse, MemberState, Peer};
+use braid_proto::pb::Peer;
 use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use tokio::time::{Instant, sleep_until};

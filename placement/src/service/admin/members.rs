@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_control::pb::{HealthResponse, MemberState};
 use braid_proto::cluster_version::Release;
 use braid_proto::election_timing;
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::{HealthResponse, MemberResponse, MemberState, PlacementHeader, RegionReport};
+use braid_proto::pb::{MemberResponse, PlacementHeader, RegionReport};
 use futures::future::join_all;
 use tokio::time::Instant;
 

@@ -1,8 +1,8 @@
 //! Lists and changes the quotas.
 
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{QuotaLimit, QuotaListResponse, SetQuotas};
 use braid_proto::id::Term;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{QuotaLimit, QuotaListResponse, SetQuotas};
 
 use super::{AdminFailure, not_committed};
 use crate::context::PlacementContext;

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_control::pb::region_plan_request::Plan as Wanted;
+use braid_control::pb::{
+    AddPeer, MergeInto, MovePeer, OperatorState, RegionListRequest, RegionPlanRequest, RegionState, RemovePeer,
+    ScatterRequest,
+};
 use braid_planner::{OperatorId, OperatorPlan, PlanOrigin, PlanPriority, RegionView, ScatterOutcome, SchedulerKind};
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::region_plan_request::Plan as Wanted;
-use braid_proto::pb::{
-    AddPeer, MergeInto, MovePeer, OperatorState, Region, RegionListRequest, RegionPlanRequest, RegionState, RemovePeer,
-    ScatterRequest,
-};
+use braid_proto::pb::Region;
 use tokio::time::Instant;
 
 use super::{AdminFailure, not_committed, texts, unresponsive};

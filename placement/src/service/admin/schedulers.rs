@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{
+    OperatorListRequest, OperatorState, SchedulerSetRequest, SchedulerState, SetScheduling, Setting as SettingState,
+};
 use braid_planner::schedulers::leader_zones;
 use braid_planner::{Planner, SchedulerKind, SchedulerSettings, settings};
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::{RegionId, Term};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
-    OperatorListRequest, OperatorState, SchedulerSetRequest, SchedulerState, SetScheduling, Setting as SettingState,
-};
 
 use super::{AdminFailure, not_committed, texts};
 use crate::context::PlacementContext;

@@ -2,15 +2,15 @@
 
 use std::collections::HashMap;
 
-use braid_planner::map::WEIGHT_MIN;
-use braid_planner::{SchedulerKind, StoreView};
-use braid_proto::admin::EVICT_LABEL;
-use braid_proto::id::{StoreId, Term};
-use braid_proto::length_limits::{LABEL_BYTES_MAX, LABELS_MAX};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
+use braid_control::admin::EVICT_LABEL;
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{
     DrainProgress, RemoveStore, SetStore, StoreRemoveRequest, StoreSetRequest, StoreState, StoredDrain,
 };
+use braid_planner::map::WEIGHT_MIN;
+use braid_planner::{SchedulerKind, StoreView};
+use braid_proto::id::{StoreId, Term};
+use braid_proto::length_limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use braid_proto::text::counted;
 use tokio::time::Instant;
 

@@ -1,8 +1,8 @@
 //! Texts for administrators about operators, stores and regions.
 
+use braid_control::pb::OperatorState;
 use braid_planner::{EndedOperator, Operator, SchedulerKind};
 use braid_proto::id::StoreId;
-use braid_proto::pb::OperatorState;
 use braid_proto::text::counted;
 
 use crate::dispatch::OperatorDispatcher;

@@ -1,12 +1,12 @@
 //! What the cluster survives, and what will change to improve that once the cluster version rises.
 
+use braid_control::pb::{FaultTolerance, MemberState};
 use braid_planner::RegionMap;
 use braid_planner::failure_domains::Labels;
 use braid_planner::tolerance::{self, Process};
 use braid_proto::byte_size::rounded as bytes;
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::{FaultTolerance, MemberState};
 use braid_proto::text::counted;
 use tokio::time::Instant;
 

@@ -1,8 +1,8 @@
 //! Corrects the last reports on a region by what follows from the silence of stores: an unresponsive store leads nothing, and without a
 //! quorum of voters that respond there is no leader, whichever peer was the last one.
 
+use braid_control::pb::RegionState;
 use braid_proto::id::StoreId;
-use braid_proto::pb::RegionState;
 
 /// Corrects a leader's last report before it is shown. `is_up`: whether a store responds.
 pub fn correct(state: &mut RegionState, is_up: impl Fn(StoreId) -> bool) {

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{ChosenCopy, LostRegion, LostStore, RecoverRequest, RecoverResponse, Recovery, RegionCopy};
 use braid_planner::{RegionView, UnreportedRange, UnreportedRanges};
 use braid_proto::cluster_version::Gate;
 use braid_proto::error;
@@ -10,11 +12,7 @@ use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
-    ChosenCopy, CopyRevision, CreateRegionsRequest, LostRegion, LostStore, RecoverRequest, RecoverResponse, Recovery,
-    Region, RegionCopy, StoreHeartbeatRequest, StoreHeartbeatResponse,
-};
+use braid_proto::pb::{CopyRevision, CreateRegionsRequest, Region, StoreHeartbeatRequest, StoreHeartbeatResponse};
 use braid_proto::text::counted;
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -7,16 +7,17 @@ use std::mem::take;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_control::admin::EVICT_LABEL;
+use braid_control::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{
+    ChangeNotes, FoundCluster, HistoryHolds, QuotaLimit, RestoreState, SetQuotas, SetScheduling, SetStore,
+    StoredBackupState,
+};
 use braid_planner::handover_notes::HandoverNote;
-use braid_proto::admin::EVICT_LABEL;
-use braid_proto::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
-    ChangeNotes, ClosedBy, FoundCluster, HistoryHolds, MemberList, ProxyMember, QuotaLimit, RestoreState, SetQuotas,
-    SetScheduling, SetStore, StoredBackupState,
-};
+use braid_proto::pb::{ClosedBy, MemberList, ProxyMember};
 use braid_proto::{byte_size, quota};
 use prost::Message as _;
 use thiserror::Error;

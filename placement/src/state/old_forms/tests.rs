@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_control::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{
+    AdmitStore, ChangeNotes, DestinationHold, FoundCluster, HistoryHold, HistoryHolds, PendingUpgrade, PlannerNote,
+    ProxyListed, QuotaLimit, RestoreCheckpoint, RestoreState, SetQuotas, SetScheduling, SetStore, Standby,
+    StoredCluster, StoredLabel, StoredNotes, StoredScheduling, StoredStore, StoredVersion,
+};
 use braid_planner::handover_notes::HandoverNote;
-use braid_proto::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
-    AdmitStore, ChangeNotes, ClosedBy, DestinationHold, FoundCluster, HistoryHold, HistoryHolds, MemberList,
-    PendingUpgrade, PlannerNote, ProxyListed, ProxyMember, QuotaLimit, RaisedAlarm, RestoreCheckpoint, RestoreState,
-    SetQuotas, SetScheduling, SetStore, Standby, StoredCluster, StoredLabel, StoredNotes, StoredScheduling,
-    StoredStore, StoredVersion,
-};
+use braid_proto::pb::{ClosedBy, MemberList, ProxyMember, RaisedAlarm};
 use braid_scripts::rng::TestRng;
 use prost::Message;
 

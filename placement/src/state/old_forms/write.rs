@@ -5,15 +5,16 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_planner::handover_notes::HandoverNote;
-use braid_proto::admin::EVICT_LABEL;
-use braid_proto::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
-use braid_proto::cluster_version::Gate;
-use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{
-    ClosedBy, FoundCluster, HistoryHold, MemberList, PendingUpgrade, PlannerNote, QuotaLimit, RaisedAlarm,
-    RestoreState, SetScheduling, StoredBackupState, StoredCluster, StoredScheduling,
+use braid_control::admin::EVICT_LABEL;
+use braid_control::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::pb::placement_command::Op;
+use braid_control::pb::{
+    FoundCluster, HistoryHold, PendingUpgrade, PlannerNote, QuotaLimit, RestoreState, SetScheduling, StoredBackupState,
+    StoredCluster, StoredScheduling,
 };
+use braid_planner::handover_notes::HandoverNote;
+use braid_proto::cluster_version::Gate;
+use braid_proto::pb::{ClosedBy, MemberList, RaisedAlarm};
 use braid_proto::quota;
 use prost::Message as _;
 

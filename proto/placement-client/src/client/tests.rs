@@ -3,9 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use braid_proto::pb::admin_server::{Admin, AdminServer};
+use braid_control::admin::messages;
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::admin_server::{Admin, AdminServer};
+use braid_control::pb::users_client::UsersClient;
+use braid_control::pb::users_server::{Users, UsersServer};
+use braid_control::pb::{
+    ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ReadUsersRequest,
+    ReadUsersResponse,
+};
 use braid_proto::pb::placement_server::{Placement, PlacementServer};
-use braid_proto::pb::users_server::{Users, UsersServer};
 use tokio::net::TcpListener;
 use tonic::Request;
 use tonic::transport::Server;
@@ -78,12 +85,14 @@ impl Member {
 }
 
 macro_rules! methods {
-    ($service:ident: $($name:ident($request:ty) -> $response:ident;)*) => {
+    ($service:ident: $($name:ident($request:ty) -> $response:ty;)*) => {
         #[tonic::async_trait]
-        #[allow(clippy::needless_update, reason = "some answers are nothing but a header")]
+        #[allow(clippy::field_reassign_with_default, reason = "a macro cannot build a struct from its type")]
         impl $service for Member {
-            $(async fn $name(&self, _: Request<$request>) -> Result<Response<pb::$response>, Status> {
-                Ok(Response::new(pb::$response { header: self.header(stringify!($name)).await?, ..Default::default() }))
+            $(async fn $name(&self, _: Request<$request>) -> Result<Response<$response>, Status> {
+                let mut response = <$response>::default();
+                response.header = self.header(stringify!($name)).await?;
+                Ok(Response::new(response))
             })*
         }
     };
@@ -102,12 +111,16 @@ methods! { Placement:
 methods! { Users:
     change_users(ChangeUsersRequest) -> ChangeUsersResponse;
     follow_users(FollowUsersRequest) -> FollowUsersResponse;
-    read_users(pb::ReadUsersRequest) -> ReadUsersResponse;
+    read_users(ReadUsersRequest) -> ReadUsersResponse;
 }
 
 macro_rules! admin {
     ($($(#[$doc:meta])* $name:ident($request:ident) -> $response:ident: $kind:ident, $repeat:ident;)*) => {
-        methods! { Admin: $($name(pb::$request) -> $response;)* }
+        methods! { Admin: $($name(messages::$request) -> messages::$response;)* }
+
+        impl PlacementClient {
+            calls! { $($name(AdminClient, messages::$request, $repeat) -> messages::$response;)* }
+        }
 
         /// Makes every call of the admin service.
         async fn ask_all(client: &PlacementClient, until: Instant) {
@@ -116,7 +129,11 @@ macro_rules! admin {
     };
 }
 
-braid_proto::admin_calls!(admin);
+braid_control::admin_calls!(admin);
+
+impl PlacementClient {
+    calls! { follow_users(UsersClient, FollowUsersRequest, IfNotDone) -> FollowUsersResponse; }
+}
 
 fn leads() -> Option<Result<PlacementHeader, Status>> {
     Some(Ok(PlacementHeader { cluster_id: 7, ..Default::default() }))

@@ -1,12 +1,12 @@
 //! Removes from answers about the last hour what their caller may not see. The role `braid-admin` gives no access to keys, and only root
 //! may list users. The figures stay, so that they still add up.
 
-use braid_proto::admin::CURSOR_FINDINGS;
+use braid_control::admin::CURSOR_FINDINGS;
+use braid_control::pb::HealthResponse;
 use braid_proto::key::prefix_end;
 use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{
-    CallsResponse, EventsResponse, Failure, HealthResponse, LoadResponse, LoadSource, SlowRequestsResponse,
-    VitalsResponse,
+    CallsResponse, EventsResponse, Failure, LoadResponse, LoadSource, SlowRequestsResponse, VitalsResponse,
 };
 use bytes::Bytes;
 

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use braid_command::client::{AuthDeniedError, ClientUser, CommandClient, EndpointSession, reason};
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::inspect_client::InspectClient;
+use braid_control::pb::{CancelRemovalRequest, RegionCheckRequest, RegionCheckResponse};
 use braid_proto::error::USER_EMPTY;
 use braid_proto::frozen_text::TOO_EARLY;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::inspect_client::InspectClient;
-use braid_proto::pb::{CancelRemovalRequest, PlacementHeader, RegionCheckRequest, RegionCheckResponse, StatusRequest};
+use braid_proto::pb::{PlacementHeader, StatusRequest};
 use braid_tls::error_text;
 use braid_world::backoff::Backoff;
 use tokio::time::{Instant, sleep};
@@ -281,9 +282,9 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use axum::Router;
+    use braid_control::pb::{HealthRequest, StoreRemoveRequest, StoreRemoveResponse};
     use braid_proto::error;
     use braid_proto::etcd::etcdserverpb::AuthenticateResponse;
-    use braid_proto::pb::{HealthRequest, StoreRemoveRequest, StoreRemoveResponse};
     use tokio::net::TcpListener;
     use tonic::body::Body;
     use tonic::codec::{Codec as _, EncodeBody};

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow, ensure};
 use braid_command::client::AuthDeniedError;
-use braid_proto::pb::PeerCredentialRequest;
+use braid_control::pb::PeerCredentialRequest;
 use serde::Serialize;
 
 use crate::connection::AdminSession;

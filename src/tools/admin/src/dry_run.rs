@@ -1,14 +1,14 @@
 //! Asks placement what an order would do, and has the administrator accept its risks.
 
 use anyhow::{Result, anyhow, bail};
-use braid_planner::risks::stop::REPORT_AGE;
-use braid_planner::risks::{ClusterLists, ERROR, RiskKind};
-use braid_proto::frozen_text::TOO_EARLY;
-use braid_proto::pb::dry_run_request::Order;
-use braid_proto::pb::{
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::{
     DryRunRequest, DryRunResponse, HealthRequest, HealthResponse, RegionListRequest, SchedulerListRequest,
     StoreListRequest,
 };
+use braid_planner::risks::stop::REPORT_AGE;
+use braid_planner::risks::{ClusterLists, ERROR, RiskKind};
+use braid_proto::frozen_text::TOO_EARLY;
 use tokio::time::{Instant, sleep};
 
 use crate::confirm::{confirm, confirm_or_warn};
@@ -72,11 +72,12 @@ mod tests {
 
     use axum::Router;
     use axum::routing::{MethodRouter, post};
-    use braid_proto::cluster_version::Release;
-    use braid_proto::pb::{
-        HealthFinding, MemberState, PlacementHeader, Processes, RegionListResponse, SchedulerListResponse, Setting,
-        StopProcesses, StoreListResponse,
+    use braid_control::pb::{
+        HealthFinding, MemberState, Processes, RegionListResponse, SchedulerListResponse, Setting, StopProcesses,
+        StoreListResponse,
     };
+    use braid_proto::cluster_version::Release;
+    use braid_proto::pb::PlacementHeader;
     use tokio::net::TcpListener;
     use tonic::Status;
     use tonic::body::Body;

@@ -1,7 +1,7 @@
 //! `braid admin member`: the members of the placement group.
 
 use anyhow::{Context as _, Result};
-use braid_proto::pb::{CancelRemovalRequest, HealthRequest, MemberState};
+use braid_control::pb::{CancelRemovalRequest, HealthRequest, MemberState};
 use serde::Serialize;
 
 use super::connection::AdminSession;

@@ -1,8 +1,8 @@
 //! `braid admin operator`.
 
 use anyhow::{Context as _, Result};
+use braid_control::pb::OperatorCancelRequest;
 use braid_proto::id::RegionId;
-use braid_proto::pb::OperatorCancelRequest;
 use serde::Serialize;
 
 use super::confirm::confirm;

@@ -3,8 +3,9 @@
 use anyhow::{Result, bail};
 use braid_command::confirm::confirm_or_warn;
 use braid_command::key_text::escape;
+use braid_control::pb::{QuotaListRequest, QuotaListResponse, RegionListRequest, SchedulerSetRequest};
+use braid_proto::pb::Quota;
 use braid_proto::pb::quota::State;
-use braid_proto::pb::{Quota, QuotaListRequest, QuotaListResponse, RegionListRequest, SchedulerSetRequest};
 use braid_proto::quota::{key_range, setting_name};
 use serde::Serialize;
 

@@ -7,9 +7,10 @@
 use std::io::{self, IsTerminal as _};
 
 use anyhow::Result;
+use braid_control::pb::{LostRegion, LostStore, RecoverRequest, RecoverResponse, RegionCopy};
 use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, TAG_USER, all_leases, strip_user};
-use braid_proto::pb::{self, LostRegion, LostStore, RecoverRequest, RecoverResponse, RegionCopy};
+use braid_proto::pb::{self};
 use serde::Serialize;
 
 use super::confirm::confirm;

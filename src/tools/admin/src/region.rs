@@ -1,10 +1,10 @@
 //! `braid admin region`.
 
 use anyhow::Result;
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{AddPeer, MergeInto, MovePeer, RegionPlanRequest, RemovePeer};
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::dry_run_request::Order;
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{AddPeer, MergeInto, MovePeer, RegionPlanRequest, RemovePeer};
 
 use super::connection::AdminSession;
 use super::dry_run;

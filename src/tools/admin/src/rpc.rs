@@ -1,7 +1,7 @@
 //! Maps each request to its call of the admin service, and defines what all responses have in common.
 
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::*;
+use braid_control::admin::messages::*;
+use braid_control::pb::admin_client::AdminClient;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -79,4 +79,4 @@ macro_rules! order {
     ($kind:ident $request:ident $answer:ident) => {};
 }
 
-braid_proto::admin_calls!(asks);
+braid_control::admin_calls!(asks);

@@ -1,7 +1,7 @@
 //! `braid admin scheduler`.
 
 use anyhow::Result;
-use braid_proto::pb::{SchedulerListRequest, SchedulerListResponse, SchedulerSetRequest};
+use braid_control::pb::{SchedulerListRequest, SchedulerListResponse, SchedulerSetRequest};
 use braid_proto::quota;
 
 use super::connection::AdminSession;

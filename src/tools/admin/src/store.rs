@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use anyhow::{Result, bail, ensure};
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::{StoreRemoveRequest, StoreSetRequest};
 use braid_proto::id::StoreId;
-use braid_proto::pb::dry_run_request::Order;
-use braid_proto::pb::{StoreRemoveRequest, StoreSetRequest};
 
 use super::connection::AdminSession;
 use super::dry_run;

@@ -1,6 +1,6 @@
 //! What the cluster survives, as `health` and `store list` show it.
 
-use braid_proto::pb::{DomainTolerance, FaultTolerance};
+use braid_control::pb::{DomainTolerance, FaultTolerance};
 use serde::Serialize;
 
 use crate::table::plain;

@@ -2,11 +2,11 @@
 
 use anyhow::{Context as _, Result, bail};
 use braid_command::confirm::confirm_or_warn;
-use braid_proto::cluster_version::{ClusterVersion, Release};
-use braid_proto::id::StoreId;
-use braid_proto::pb::{
+use braid_control::pb::{
     ProcessRelease, UpgradeFinalizeRequest, UpgradeHoldRequest, UpgradeStatus, UpgradeStatusRequest,
 };
+use braid_proto::cluster_version::{ClusterVersion, Release};
+use braid_proto::id::StoreId;
 use serde::Serialize;
 
 use crate::args::types::OutputFormat;

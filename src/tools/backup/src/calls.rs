@@ -2,7 +2,8 @@
 
 use anyhow::Result;
 use braid_command::client::{CommandClient, EndpointSession};
-use braid_proto::admin::HELD_HISTORY;
+use braid_control::admin::HELD_HISTORY;
+use braid_control::pb::RestoredLease;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -12,7 +13,6 @@ use braid_proto::etcd::etcdserverpb::{
     HashKvRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
     WatchResponse,
 };
-use braid_proto::pb::RestoredLease;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::CommandClient;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestoreDone, RestoreEnd, RestoreProgress};
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{RestoreDone, RestoreEnd, RestoreProgress};
 use braid_proto::text::counted;
 use braid_snapshot::reader::EtcdSnapshotSummary;
 use braid_world::world;

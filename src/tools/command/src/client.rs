@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use braid_common::peer_credential::CREDENTIAL_HEADER;
-use braid_proto::admin::{DIAGNOSIS_LOGIN, RESTORE_SECRET};
+use braid_control::admin::{DIAGNOSIS_LOGIN, RESTORE_SECRET};
+use braid_control::command_version::is_refusal;
 use braid_proto::cluster_version::Release;
-use braid_proto::command_version::is_refusal;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::AuthenticateRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
@@ -515,7 +515,7 @@ mod tests {
     async fn a_refusal_of_the_version_is_final() {
         let client = open("http://127.0.0.1:1", &SecurityArgs::default(), None);
         let is_version_error = |status| client.must_end(&status).is_some_and(|error| error.is::<VersionError>());
-        assert!(is_version_error(braid_proto::command_version::outdated_request()));
+        assert!(is_version_error(braid_control::command_version::outdated_request()));
         assert!(!is_version_error(Status::failed_precondition("braid: this cluster is in use")));
     }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use braid_proto::command_version::COMMAND_AGENT;
+use braid_control::command_version::COMMAND_AGENT;
 use braid_proto::url::{EndpointArg, Url};
 use braid_tls::{Dialler, TlsCredentials, TlsFile, TlsSettings};
 use braid_world::world::{self, ByteStream, DialOptions};

@@ -1,9 +1,9 @@
-//! The command's side of [`braid_proto::command_version`]: finds out whether a server works with this command, before anything is changed.
+//! The command's side of [`braid_control::command_version`]: finds out whether a server works with this command, before anything is changed.
 
+use braid_control::command_version::{self, server_too_old};
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::{QuotaListRequest, StoreListRequest, StoreState};
 use braid_proto::cluster_version::Release;
-use braid_proto::command_version::{self, server_too_old};
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::{QuotaListRequest, StoreListRequest, StoreState};
 use tonic::{Code, Status};
 
 use crate::client::EndpointSession;

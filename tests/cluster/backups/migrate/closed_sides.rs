@@ -1,9 +1,9 @@
 //! Only one side of a migration serves clients, and the new side never opens without the users or with half of a change.
 
+use braid_control::pb::restoration_client::RestorationClient;
+use braid_control::pb::{FinishRestoreRequest, ListRestoredRequest, ReadRestoredRequest, RestoreEnd, RestorePart};
 use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{FinishRestoreRequest, ListRestoredRequest, ReadRestoredRequest, RestoreEnd, RestorePart};
 use futures::stream::{self, StreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Code;

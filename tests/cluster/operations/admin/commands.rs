@@ -1,8 +1,8 @@
 //! Every command that changes no store for good, on one cluster: what it answers, what it rejects, and that what it sets
 //! outlives placement's leader.
 
-use braid_proto::pb::SchedulerSetRequest;
-use braid_proto::pb::admin_client::AdminClient;
+use braid_control::pb::SchedulerSetRequest;
+use braid_control::pb::admin_client::AdminClient;
 use serde_json::Value;
 
 use super::{region, regions, scheduled_regions, stores_of, transfer_leader};

@@ -1,16 +1,16 @@
 //! Dry runs against running clusters, and the reports on which their verdicts rest.
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{
+    AdminSplitRequest, DrainStores, DryRunRequest, DryRunResponse, HealthRequest, MovePeer, RegionPlanRequest,
+    StoreListRequest, StoreRemoveRequest,
+};
 use braid_proto::etcd::authpb::Permission;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::{AuthRoleAddRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest};
 use braid_proto::key::user_key;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::dry_run_request::Order;
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{
-    AdminSplitRequest, DrainStores, DryRunRequest, DryRunResponse, HealthRequest, MovePeer, RegionPlanRequest,
-    StoreListRequest, StoreRemoveRequest,
-};
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
 use braid_loadtest::process::ChildProcess;
 use braid_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{CallsRequest, StoreVitals, Suspect, VitalsRequest};
 use tokio::runtime::Runtime;

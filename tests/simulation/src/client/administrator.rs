@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use braid_judges::Random;
-use braid_proto::key::user_key;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{
-    AdminSplitRequest, AdminTransferLeaderRequest, MergeInto, MovePeer, Region, RegionListRequest, RegionPlanRequest,
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{
+    AdminSplitRequest, AdminTransferLeaderRequest, MergeInto, MovePeer, RegionListRequest, RegionPlanRequest,
     ScatterRequest, SchedulerSetRequest, StoreListRequest, StoreSetRequest,
 };
+use braid_judges::Random;
+use braid_proto::key::user_key;
+use braid_proto::pb::Region;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;

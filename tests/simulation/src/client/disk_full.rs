@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::{StoreListRequest, StoreSetRequest};
 use braid_judges::{KvOpRequest, KvOpResponse, Random};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
 use braid_proto::id::StoreId;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::{StoreListRequest, StoreSetRequest};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::{AdminTransferLeaderRequest, RegionListRequest, SchedulerSetRequest};
 use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest};
 use braid_proto::key::user_key;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::{AdminTransferLeaderRequest, RegionListRequest, SchedulerSetRequest};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Request, Status};
 

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::checked_region::Verdict;
+use braid_control::pb::inspect_client::InspectClient;
+use braid_control::pb::{
+    RegionCheckRequest, RegionCheckResponse, RegionListRequest, StoreListRequest, StoreSetRequest,
+};
 use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::key::strip_user;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::checked_region::Verdict;
-use braid_proto::pb::inspect_client::InspectClient;
-use braid_proto::pb::{RegionCheckRequest, RegionCheckResponse, RegionListRequest, StoreListRequest, StoreSetRequest};
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;

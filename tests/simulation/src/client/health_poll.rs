@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::{HealthRequest, HealthResponse};
 use braid_judges::{Random, Violation};
 use braid_proto::id::StoreId;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::{HealthRequest, HealthResponse};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 

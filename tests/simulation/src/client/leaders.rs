@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::{OperatorListRequest, OperatorState, RegionListRequest, SchedulerSetRequest};
 use braid_judges::Random;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::{OperatorListRequest, OperatorState, RegionListRequest, SchedulerSetRequest};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 

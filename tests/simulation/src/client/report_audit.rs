@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::{BalanceRequest, HealthResponse, StoreListRequest, StoreRemoveRequest, StoreState};
 use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::{BalanceRequest, HealthResponse, StoreListRequest, StoreRemoveRequest, StoreState};
 use futures::future::join;
 use tokio::time::{sleep, timeout};
 

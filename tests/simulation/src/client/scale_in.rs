@@ -4,13 +4,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_control::pb::SchedulerSetRequest;
+use braid_control::pb::admin_client::AdminClient;
 use braid_judges::Random;
 use braid_proto::error::MEMBER_NOT_FOUND;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{MemberRemoveRequest, PutRequest, RangeRequest};
-use braid_proto::pb::SchedulerSetRequest;
-use braid_proto::pb::admin_client::AdminClient;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::fault_scenarios::{ScenarioResult, done, soon};

@@ -3,14 +3,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{MovePeer, RegionPlanRequest, SchedulerSetRequest};
 use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::id::StoreId;
 use braid_proto::key::user_key;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{MovePeer, Region, RegionPlanRequest, SchedulerSetRequest};
+use braid_proto::pb::Region;
 use tokio::time::{Instant, sleep};
 
 use super::SimClients;

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{AdminSplitRequest, MergeInto, RegionListRequest, RegionPlanRequest};
 use braid_judges::{KvOpRequest, Random};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use braid_proto::key::user_key;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{AdminSplitRequest, MergeInto, Region, RegionListRequest, RegionPlanRequest};
+use braid_proto::pb::Region;
 use futures::future::join;
 use tokio::time::{sleep, timeout};
 use tonic::Status;

@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use braid_judges::Random;
-use braid_member::data_dir::identity::{FORMAT, IDENTITY_FILE};
-use braid_proto::admin::EVICT_LABEL;
-use braid_proto::cluster_version::ClusterVersion;
-use braid_proto::etcd::etcdserverpb::MemberListRequest;
-use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
-use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::{
+use braid_control::admin::EVICT_LABEL;
+use braid_control::pb::admin_client::AdminClient;
+use braid_control::pb::{
     QuotaListRequest, SchedulerListRequest, SchedulerSetRequest, StoreListRequest, StoreRemoveRequest, StoreSetRequest,
     UpgradeFinalizeRequest, UpgradeHoldRequest, UpgradeStatus, UpgradeStatusRequest,
 };
+use braid_judges::Random;
+use braid_member::data_dir::identity::{FORMAT, IDENTITY_FILE};
+use braid_proto::cluster_version::ClusterVersion;
+use braid_proto::etcd::etcdserverpb::MemberListRequest;
+use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::quota;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use braid_control::pb::archival_client::ArchivalClient;
+use braid_control::pb::restoration_client::RestorationClient;
+use braid_control::pb::{GetRestoreRequest, GetRestoreResponse, ReadOthersRequest, ReadVersionsRequest};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{
     LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest,
 };
-use braid_proto::pb::archival_client::ArchivalClient;
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{GetRestoreRequest, GetRestoreResponse, ReadOthersRequest, ReadVersionsRequest};
 use futures::future::try_join_all;
 use tokio::time::{sleep, timeout};
 use tonic::Status;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_proto::pb::{RecoverRequest, StoreListRequest};
+use braid_control::pb::{RecoverRequest, StoreListRequest};
 use tonic::Status;
 
 use super::commands::Exit;

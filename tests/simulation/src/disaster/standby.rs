@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_proto::pb::HealthRequest;
+use braid_control::pb::HealthRequest;
 use tokio::time::{Instant, sleep};
 
 use super::commands::{Exit, Terminal, number_after};

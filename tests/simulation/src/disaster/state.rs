@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_control::pb::QuotaListRequest;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{
     AuthRoleGetRequest, AuthRoleListRequest, AuthUserGetRequest, AuthUserListRequest, LeaseKeepAliveRequest,
     LeaseLeasesRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::pb::QuotaListRequest;
 use bytes::Bytes;
 use tonic::Status;
 

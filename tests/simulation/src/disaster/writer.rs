@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_control::pb::SchedulerSetRequest;
 use braid_proto::error;
 use braid_proto::etcd::authpb::{Permission, permission::Type};
 use braid_proto::etcd::etcdserverpb::request_op::Request;
@@ -13,7 +14,6 @@ use braid_proto::etcd::etcdserverpb::{
     LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use braid_proto::key::prefix_end;
-use braid_proto::pb::SchedulerSetRequest;
 use braid_proto::quota::setting_name;
 use tokio::sync::Mutex;
 use tokio::time::sleep;

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::pb::{Risk, StoreState};
 use braid_proto::byte_size::rounded;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{Risk, StoreState};
 use braid_proto::text::counted;
 
 use crate::risks::{ClusterLists, RiskKind, is_full, voters};
@@ -73,7 +73,8 @@ fn on_disk(store: Option<&StoreState>, bytes: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{DrainProgress, StoreStats};
+    use braid_control::pb::DrainProgress;
+    use braid_proto::pb::StoreStats;
 
     use super::*;
 

@@ -1,6 +1,7 @@
 //! Which processes can be spared.
 
-use braid_proto::pb::{DrainProgress, StoreStats};
+use braid_control::pb::DrainProgress;
+use braid_proto::pb::StoreStats;
 use bytes::Bytes;
 
 use super::*;

@@ -1,8 +1,8 @@
 //! History cursors hold back automatic compaction.
 
+use braid_control::pb::HealthRequest;
+use braid_control::pb::admin_server::Admin as _;
 use braid_proto::key::user_key;
-use braid_proto::pb::HealthRequest;
-use braid_proto::pb::admin_server::Admin as _;
 
 use super::*;
 use crate::placement::tests::scheduling::{World, paused};

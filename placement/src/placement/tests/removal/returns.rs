@@ -120,7 +120,8 @@ async fn what_was_begun_in_place_of_a_store_gives_way_when_it_is_heard_again() {
     let given_way = async |world: &World| world.operators(false).await.is_empty().then_some(());
     world.until("no operator is in progress", given_way).await;
     let ended = world.operators(true).await;
-    let cancelled = |one: &braid_proto::pb::OperatorState| one.said == format!("cancelled: s{old} is reachable again");
+    let cancelled =
+        |one: &braid_control::pb::OperatorState| one.said == format!("cancelled: s{old} is reachable again");
     assert!(ended.iter().any(cancelled), "{ended:#?}");
     assert_eq!((world.group.stores.held(old), world.group.stores.held(new)), (12, 0));
     assert!(warnings(&world).await.starts_with(&format!("s{old} and s{new} are both up with the same name")));

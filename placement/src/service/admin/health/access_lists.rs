@@ -5,14 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_common::access_lists;
 use braid_common::pool::PoolPeer;
+use braid_control::pb::MemberState;
 use braid_proto::cert_expiry;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{Guard, Guards, MemberState};
+use braid_proto::pb::{Guard, Guards};
 use futures::{StreamExt as _, stream};
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
+use crate::access_lists;
 use crate::context::PlacementContext;
 
 /// How many processes are asked at a time.

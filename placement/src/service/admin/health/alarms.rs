@@ -1,6 +1,6 @@
 //! etcd's alarms, as far as somebody has raised them. They block changes until they are disarmed, although nothing is damaged or full.
 
-use braid_proto::alarm::LEFT;
+use braid_control::alarm::LEFT;
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::pb::RaisedAlarm;
 

@@ -1,7 +1,7 @@
 //! A restore that is under way or was not completed, and backups that have fallen behind, have never worked, or whose command no longer
 //! runs: `braid backup follow`, and `create --next-within`. Also history that is held for a backup.
 
-use braid_proto::pb::{BackupCommand, BackupDestination, ExpectedBackup, HistoryHold};
+use braid_control::pb::{BackupCommand, BackupDestination, ExpectedBackup, HistoryHold};
 use braid_world::world;
 
 use super::standby::span;

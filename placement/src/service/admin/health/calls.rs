@@ -1,7 +1,7 @@
 //! Calls of clients that fail (rule V4). This is what users notice, so it is told first, whatever else is found.
 //!
 //! It is only a notice if clients are at fault, or until it has lasted. The text has no user and no key, because not every administrator
-//! may see those: they are in [`braid_proto::pb::HealthResponse::failure`].
+//! may see those: they are in [`braid_control::pb::HealthResponse::failure`].
 
 use braid_insight::calls::HighFailureRate;
 use braid_insight::slow_causes::WINDOW_MS;

@@ -69,6 +69,6 @@ mod tests {
     #[test]
     fn proxies_know_the_kinds_that_name_keys() {
         let kinds = [Kind::HistoryCursor, Kind::HistoryCursorIgnored].map(Kind::name);
-        assert_eq!(kinds, braid_proto::admin::CURSOR_FINDINGS);
+        assert_eq!(kinds, braid_control::admin::CURSOR_FINDINGS);
     }
 }

@@ -1,6 +1,6 @@
 //! Members of placement's group that do not respond, or do not take part.
 
-use braid_proto::pb::MemberState;
+use braid_control::pb::MemberState;
 
 use super::impact::OutageImpact;
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};

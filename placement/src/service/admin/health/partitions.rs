@@ -9,9 +9,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_control::pb::MemberState;
+use braid_insight::vitals::LATE_WORKERS_MS;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{MemberState, StoreLink};
-use braid_proto::slow_thresholds::LATE_WORKERS_MS;
+use braid_proto::pb::StoreLink;
 
 use super::{ClusterView, HealthFindings, Kind};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_common::audit;
+use braid_control::audit;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{CertificateStatus, ClientBound};
 use braid_proto::{cert_expiry, election_timing};

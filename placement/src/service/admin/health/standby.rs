@@ -1,6 +1,6 @@
 //! A standby: a restore that follows the backups of another cluster. It is healthy while it has all of them, and none is overdue.
 
-use braid_proto::pb::StandbyProgress;
+use braid_control::pb::StandbyProgress;
 use braid_world::world;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
@@ -82,7 +82,7 @@ pub(super) fn span(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{RestoreCheckpoint, RestoreProgress, Standby};
+    use braid_control::pb::{RestoreCheckpoint, RestoreProgress, Standby};
 
     use super::*;
 

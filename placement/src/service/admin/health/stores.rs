@@ -1,7 +1,7 @@
 //! Unresponsive, removed, slow and lagging stores, and too few stores.
 
+use braid_planner::risks::stop::LAGGING_APPLY_MS;
 use braid_planner::{StoreAvailability, StoreView};
-use braid_proto::slow_thresholds::LAGGING_APPLY_MS;
 use braid_proto::text::counted;
 
 use super::impact::OutageImpact;

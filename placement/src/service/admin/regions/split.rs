@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
+use braid_control::pb::AdminSplitRequest;
 use braid_planner::{EndedOperator, OperatorOutcome, OperatorPlan, OperatorStep, SplitAt};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::TAG_USER;
 use braid_proto::length_limits::check_split_key;
+use braid_proto::pb::Region;
 use braid_proto::pb::split_region_request::By as SplitBy;
-use braid_proto::pb::{AdminSplitRequest, Region};
 use bytes::Bytes;
 
 use super::operation::{AdminOperation, AdminOperationStep, run_to_completion};

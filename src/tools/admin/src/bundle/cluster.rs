@@ -1,10 +1,8 @@
 //! The part of a bundle about the whole cluster: the answers of other admin commands.
 
 use anyhow::{Result, anyhow};
-use braid_proto::pb::{
-    CallsRequest, EventsRequest, HealthRequest, HealthResponse, LoadRequest, Period, RegionListRequest,
-    SlowRequestsRequest, VitalsRequest,
-};
+use braid_control::pb::{HealthRequest, HealthResponse, RegionListRequest};
+use braid_proto::pb::{CallsRequest, EventsRequest, LoadRequest, Period, SlowRequestsRequest, VitalsRequest};
 use bytes::Bytes;
 use serde_json::json;
 

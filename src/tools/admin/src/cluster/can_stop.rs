@@ -1,8 +1,8 @@
 //! `braid admin can-stop`: selects processes, and prints placement's verdict on stopping them.
 
 use anyhow::{Result, bail, ensure};
-use braid_proto::pb::dry_run_request::Order;
-use braid_proto::pb::{HealthRequest, MemberState, Processes, StopProcesses};
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::{HealthRequest, MemberState, Processes, StopProcesses};
 use serde::Serialize;
 
 use crate::args::CanStopArgs;

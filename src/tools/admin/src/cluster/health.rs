@@ -6,7 +6,8 @@ use std::io;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use braid_proto::pb::{HealthFinding, HealthRequest, HealthResponse, ReplicaCheck};
+use braid_control::pb::{HealthFinding, HealthRequest, HealthResponse};
+use braid_proto::pb::ReplicaCheck;
 use braid_world::world;
 use serde::Serialize;
 

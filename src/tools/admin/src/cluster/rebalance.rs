@@ -10,7 +10,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use braid_proto::pb::{BalanceRequest, BalanceResponse};
+use braid_control::pb::{BalanceRequest, BalanceResponse};
 use serde::Serialize;
 
 use crate::args::types::OutputFormat;

@@ -1,7 +1,7 @@
 //! `braid admin why`: why nothing is moving.
 
 use anyhow::Result;
-use braid_proto::pb::{BalanceRequest, BalanceResponse, StoreListRequest};
+use braid_control::pb::{BalanceRequest, BalanceResponse, StoreListRequest};
 use serde::Serialize;
 
 use crate::connection::AdminSession;

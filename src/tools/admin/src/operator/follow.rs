@@ -1,9 +1,9 @@
 //! Follows an operator until it has ended.
 
 use anyhow::{Result, anyhow};
+use braid_control::pb::region_plan_request::Plan;
+use braid_control::pb::{RegionListRequest, RegionState};
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::region_plan_request::Plan;
-use braid_proto::pb::{RegionListRequest, RegionState};
 
 use super::list;
 use super::view::OperatorView;
@@ -97,7 +97,8 @@ fn is_done(plan: &Plan, state: &RegionState) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{MovePeer, OperatorState, Peer, Region, RegionReport};
+    use braid_control::pb::{MovePeer, OperatorState};
+    use braid_proto::pb::{Peer, Region, RegionReport};
 
     use super::*;
     use crate::operator::view::tests::operator;

@@ -1,7 +1,7 @@
 //! `braid admin operator list`.
 
 use anyhow::Result;
-use braid_proto::pb::OperatorListRequest;
+use braid_control::pb::OperatorListRequest;
 use serde::Serialize;
 
 use super::view::OperatorView;

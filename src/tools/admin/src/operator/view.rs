@@ -1,8 +1,8 @@
 //! An operator as shown in the output of admin commands.
 
 use anyhow::{Result, bail};
+use braid_control::pb::OperatorState;
 use braid_proto::id::RegionId;
-use braid_proto::pb::OperatorState;
 use serde::Serialize;
 
 use crate::output::CommandOutput;

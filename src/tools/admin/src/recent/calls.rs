@@ -1,8 +1,9 @@
 //! `braid admin calls`: requests, failures and latency over time, and likely causes of slowness.
 
+use braid_control::pb::HealthResponse;
 use braid_proto::id::StoreId;
 use braid_proto::pb::suspect::Kind;
-use braid_proto::pb::{CallSeries, CallSummary, CallsResponse, Failure, HealthResponse, Suspect};
+use braid_proto::pb::{CallSeries, CallSummary, CallsResponse, Failure, Suspect};
 use serde::Serialize;
 
 use super::coverage::CoverageView;

@@ -7,11 +7,12 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
 use braid_command::client::AuthDeniedError;
+use braid_control::pb::checked_region::Verdict;
+use braid_control::pb::{CheckedRegion, CheckedReplica, RegionCheckResponse, RegionListRequest};
 use braid_proto::frozen_text::NO_SUCH_REGION;
 use braid_proto::id::{RegionId, Revision, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::checked_region::Verdict;
-use braid_proto::pb::{CheckedRegion, CheckedReplica, Region, RegionCheckResponse, RegionListRequest};
+use braid_proto::pb::Region;
 use braid_world::backoff::Backoff;
 use futures::{StreamExt as _, stream};
 use serde::Serialize;

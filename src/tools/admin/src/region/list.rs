@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 
 use anyhow::{Result, bail};
+use braid_control::pb::{RegionListRequest, RegionState, StoreListRequest, StoreState};
 use braid_proto::key::user_key;
-use braid_proto::pb::{RegionListRequest, RegionReport, RegionState, StoreListRequest, StoreState};
+use braid_proto::pb::RegionReport;
 use braid_proto::quota::key_range;
 use bytes::Bytes;
 use serde::Serialize;

@@ -1,8 +1,8 @@
 //! `braid admin region merge`, `add-peer`, `remove-peer`, `move-peer`: start an operator and optionally follow it.
 
 use anyhow::{Context as _, Result};
-use braid_proto::pb::RegionPlanRequest;
-use braid_proto::pb::region_plan_request::Plan;
+use braid_control::pb::RegionPlanRequest;
+use braid_control::pb::region_plan_request::Plan;
 
 use crate::args::WaitArgs;
 use crate::args::types::OutputFormat;

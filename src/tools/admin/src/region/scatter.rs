@@ -1,7 +1,7 @@
 //! `braid admin region scatter`.
 
 use anyhow::Result;
-use braid_proto::pb::ScatterRequest;
+use braid_control::pb::ScatterRequest;
 use serde::Serialize;
 
 use super::list::bounds;

@@ -1,9 +1,9 @@
 //! `braid admin region show` and `region at-key`.
 
 use anyhow::{Context as _, Result};
+use braid_control::pb::RegionListRequest;
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
-use braid_proto::pb::RegionListRequest;
 use bytes::{BufMut as _, BytesMut};
 use serde::Serialize;
 

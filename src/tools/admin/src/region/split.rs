@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use braid_control::pb::{AdminSplitRequest, RegionListRequest};
 use braid_proto::id::RegionId;
 use braid_proto::key::user_key;
 use braid_proto::length_limits::check_split_key;
 use braid_proto::pb::split_region_request::By as SplitBy;
-use braid_proto::pb::{AdminSplitRequest, RegionListRequest};
 use bytes::Bytes;
 use serde::Serialize;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::pb::{RegionState, StoreState};
 use braid_proto::id::StoreId;
-use braid_proto::pb::{RegionState, StoreState};
 use serde::Serialize;
 
 use crate::table::{TextTable, count, size};

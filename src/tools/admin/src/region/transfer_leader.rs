@@ -1,8 +1,8 @@
 //! `braid admin region transfer-leader ID --to STORE`.
 
 use anyhow::Result;
+use braid_control::pb::AdminTransferLeaderRequest;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::AdminTransferLeaderRequest;
 use serde::Serialize;
 
 use crate::connection::{AdminSession, CHANGE_TIMEOUT};

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use braid_proto::admin::COUNTED_BYTES_MAX;
+use braid_control::pb::RegionState;
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::{TAG_LEASE, TAG_USER};
-use braid_proto::pb::{Region, RegionState};
+use braid_proto::pb::Region;
+use braid_proto::region::COUNTED_BYTES_MAX;
 use serde::Serialize;
 
 use crate::key_text::escape;

@@ -1,6 +1,6 @@
 //! `braid admin scheduler list`: what each scheduler is doing, or why it does nothing.
 
-use braid_proto::pb::SchedulerState;
+use braid_control::pb::SchedulerState;
 use serde::Serialize;
 
 use crate::output::CommandOutput;

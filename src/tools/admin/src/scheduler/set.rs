@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 
 use anyhow::{Context as _, Result, bail};
-use braid_proto::pb::dry_run_request::Order;
-use braid_proto::pb::{SchedulerSetRequest, SetReplicas};
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::{SchedulerSetRequest, SetReplicas};
 use serde::Serialize;
 
 use super::settings::{SettingList, SettingView};
@@ -100,7 +100,7 @@ impl CommandOutput for SettingChanges {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::Setting;
+    use braid_control::pb::Setting;
 
     use super::*;
 

@@ -1,8 +1,8 @@
 //! `braid admin scheduler settings`.
 
 use anyhow::{Result, anyhow};
+use braid_control::pb::Setting;
 use braid_proto::byte_size;
-use braid_proto::pb::Setting;
 use serde::Serialize;
 
 use crate::output::CommandOutput;

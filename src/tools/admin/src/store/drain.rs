@@ -1,9 +1,9 @@
 //! `braid admin store drain`: starts or stops draining a store, and can follow the drain.
 
 use anyhow::{Result, anyhow, bail};
+use braid_control::pb::dry_run_request::Order;
+use braid_control::pb::{DrainStores, StoreSetRequest};
 use braid_proto::id::StoreId;
-use braid_proto::pb::dry_run_request::Order;
-use braid_proto::pb::{DrainStores, StoreSetRequest};
 
 use super::list;
 use super::view::{StoreShow, StoreStateView};
@@ -143,7 +143,7 @@ fn stopped(store: &StoreStateView) -> Result<StoreStateView> {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::DrainProgress;
+    use braid_control::pb::DrainProgress;
 
     use super::*;
     use crate::store::view::tests::store;

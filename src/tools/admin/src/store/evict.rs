@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use braid_control::admin::EVICT_LABEL;
+use braid_control::pb::{SchedulerListRequest, SchedulerState, StoreSetRequest};
 use braid_planner::SchedulerKind;
-use braid_proto::admin::EVICT_LABEL;
-use braid_proto::pb::{SchedulerListRequest, SchedulerState, StoreSetRequest};
 
 use super::list;
 use super::view::StoreStateView;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::Result;
+use braid_control::pb::{RegionListRequest, RegionState, SchedulerListRequest, StoreSetRequest};
 use braid_planner::map::RELABEL_WAIT_MS;
 use braid_planner::{RegionMap, StoreView, failure_domains};
 use braid_proto::id::StoreId;
-use braid_proto::pb::{RegionListRequest, RegionState, SchedulerListRequest, StoreSetRequest};
 
 use super::list::{self, StoreList};
 use crate::connection::AdminSession;

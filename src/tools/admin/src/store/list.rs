@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 
 use anyhow::{Context as _, Result, bail};
+use braid_control::pb::StoreListRequest;
 use braid_planner::{RegionMap, StoreAvailability};
 use braid_proto::id::StoreId;
-use braid_proto::pb::StoreListRequest;
 use serde::Serialize;
 
 use super::room::RoomView;

@@ -1,6 +1,6 @@
 //! The room for new data, as `store list` shows it.
 
-use braid_proto::pb::Room;
+use braid_control::pb::Room;
 use serde::Serialize;
 
 use crate::table::{plain, size, span};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::pb::{DrainProgress, StoreState};
 use braid_proto::id::StoreId;
 use braid_proto::pb::store_stats::Full;
-use braid_proto::pb::{DrainProgress, StoreState};
 use serde::Serialize;
 
 use crate::output::CommandOutput;

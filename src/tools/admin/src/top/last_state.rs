@@ -74,7 +74,7 @@ impl LastState {
 
 #[cfg(test)]
 pub mod tests {
-    use braid_proto::pb::{HealthFinding, MemberState};
+    use braid_control::pb::{HealthFinding, MemberState};
 
     use super::*;
 

@@ -5,10 +5,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_proto::pb::{
-    BalanceRequest, CallsRequest, HealthRequest, OperatorListRequest, Period, RegionListRequest, RegionState,
-    StatusRequest, StoreListRequest,
+use braid_control::pb::{
+    BalanceRequest, HealthRequest, OperatorListRequest, RegionListRequest, RegionState, StoreListRequest,
 };
+use braid_proto::pb::{CallsRequest, Period, StatusRequest};
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;

@@ -1,6 +1,7 @@
 //! The second screen: where regions are, and what is moving.
 
-use braid_proto::pb::{Region, RegionState};
+use braid_control::pb::RegionState;
+use braid_proto::pb::Region;
 use bytes::Bytes;
 
 use super::last_state::LastState;

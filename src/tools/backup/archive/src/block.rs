@@ -10,7 +10,8 @@
 
 use std::io::{self, Read, Write};
 
-use braid_proto::pb::{RestorePart, RestoredChange, RestoredTxn};
+use braid_control::pb::RestorePart;
+use braid_proto::pb::{RestoredChange, RestoredTxn};
 use bytes::Bytes;
 use prost::Message as _;
 use zstd::bulk::{Compressor, Decompressor};

@@ -4,8 +4,8 @@
 //! raises the revision of its mark with every backup. The mark that *covers* a revision is the first one that has reached it, and never
 //! changes within one history. A rollback loses the later marks, and the next leader covers their revisions with another id.
 
-use braid_proto::admin::BACKUP_MARKS_MAX;
-use braid_proto::pb::BackupMark;
+use braid_control::admin::BACKUP_MARKS_MAX;
+use braid_control::pb::BackupMark;
 use serde::{Deserialize, Serialize};
 
 /// The last marks of a cluster, in order of revision. Empty before cluster version 0.7.

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::io::Read;
 
-use braid_proto::pb::{RestorePart, RestoredChange};
+use braid_control::pb::RestorePart;
+use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
 
 use crate::ArchiveReadError;

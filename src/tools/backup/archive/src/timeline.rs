@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use braid_proto::pb::{RestorePart, RestoredLease, StepBack, UsersAndSettings};
+use braid_control::pb::{RestorePart, RestoredLease, StepBack, UsersAndSettings};
 use prost::Message as _;
 
 use crate::manifest::Moment;
@@ -100,7 +100,7 @@ fn without(leases: &[RestoredLease], others: &[RestoredLease]) -> Vec<RestoredLe
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::RestoredSetting;
+    use braid_control::pb::RestoredSetting;
 
     use super::*;
 

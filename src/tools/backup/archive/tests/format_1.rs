@@ -7,7 +7,7 @@ use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::merge::ArchiveMerger;
 use braid_archive::name::BackupName;
 use braid_archive::timeline::{leases_at, users_at};
-use braid_proto::pb::RestorePart;
+use braid_control::pb::RestorePart;
 
 fn folder() -> PathBuf {
     PathBuf::from("tests/format-1")

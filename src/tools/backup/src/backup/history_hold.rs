@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use braid_command::client::{CommandClient, EndpointSession};
-use braid_proto::pb::archival_client::ArchivalClient;
-use braid_proto::pb::{KeepHistoryRequest, KeepHistoryResponse};
+use braid_control::pb::archival_client::ArchivalClient;
+use braid_control::pb::{KeepHistoryRequest, KeepHistoryResponse};
 use braid_world::backoff::Backoff;
 use thiserror::Error;
 use tokio::task::JoinHandle;

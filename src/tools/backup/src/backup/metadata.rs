@@ -10,8 +10,8 @@ use braid_archive::manifest::{Manifest, Moment, Part};
 use braid_archive::merge::ArchiveMerger;
 use braid_archive::name::BackupName;
 use braid_archive::timeline;
-use braid_proto::pb::archival_client::ArchivalClient;
-use braid_proto::pb::{ReadOthersRequest, RestorePart, UsersAndSettings};
+use braid_control::pb::archival_client::ArchivalClient;
+use braid_control::pb::{ReadOthersRequest, RestorePart, UsersAndSettings};
 use prost::Message as _;
 
 use super::destination::Destination;

@@ -14,8 +14,8 @@ use braid_archive::chain::{around_revision, around_time, dated_after};
 use braid_archive::manifest::{Manifest, Moment};
 use braid_archive::name::{BackupName, format_time};
 use braid_archive::timeline;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{MetadataContent, RestorePart, RestoredLease, UsersAndSettings};
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{MetadataContent, RestorePart, RestoredLease, UsersAndSettings};
 
 use super::complete_chain::{self, ManifestCache, Selection};
 use super::destination::{BackupCompleteness, Destination};

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use braid_command::client::CommandClient;
-use braid_common::backup_status;
-use braid_proto::pb::archival_client::ArchivalClient;
-use braid_proto::pb::{FollowedRequest, FollowingBackup};
+use braid_control::backup_status;
+use braid_control::pb::FollowedRequest;
+use braid_control::pb::archival_client::ArchivalClient;
+use braid_proto::pb::FollowingBackup;
 use tokio::time::timeout;
 use tonic::Status;
 

@@ -15,7 +15,7 @@ use braid_archive::name::BackupName;
 use braid_command::client::CommandClient;
 use braid_command::security::SecurityArgs;
 use braid_command::stop::StopSignal;
-use braid_common::backup_status::announced;
+use braid_control::backup_status::announced;
 use braid_judges::seeds;
 use braid_world::world::{self, SimulatedEnv};
 use futures::future::try_join_all;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use braid_command::client::NoResponseError;
-use braid_proto::alarm::{LEFT, UNFINISHED_MOVE};
+use braid_control::alarm::{LEFT, UNFINISHED_MOVE};
 use tokio::time::timeout;
 
 use super::clusters::{self, NEW, OLD, Sides};

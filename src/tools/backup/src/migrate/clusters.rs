@@ -4,10 +4,10 @@ use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, EndpointSession};
+use braid_control::pb::KeepHistoryRequest;
+use braid_control::pb::archival_client::ArchivalClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
-use braid_proto::pb::KeepHistoryRequest;
-use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::url::EndpointArg;
 use tokio::sync::{Mutex, RwLock};
 use tonic::metadata::AsciiMetadataValue;

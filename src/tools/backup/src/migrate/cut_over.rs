@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::NoResponseError;
-use braid_proto::pb::{RestoreEnd, RestorePart};
+use braid_control::pb::{RestoreEnd, RestorePart};
 use tokio::time::{Instant, timeout};
 
 use super::changed_keys::ActiveSide;

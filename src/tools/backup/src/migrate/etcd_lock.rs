@@ -3,12 +3,12 @@
 //! The migration gets a user with the role root, whose password is only in the state directory. All other users lose their roles, and
 //! authentication is enabled. The user root has to keep its role, so it loses its password instead. None of this takes a revision.
 
+use braid_control::pb::UserChange;
+use braid_control::pb::user_change::Change;
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleDeleteRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
     AuthUserDeleteRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
-use braid_proto::pb::UserChange;
-use braid_proto::pb::user_change::Change;
 use serde::{Deserialize, Serialize};
 
 /// The user with all rights, and its role. etcd requires this name for both.

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::NoResponseError;
+use braid_control::pb::RestorePart;
 use braid_proto::error;
-use braid_proto::pb::{RestorePart, RestoredTxn};
+use braid_proto::pb::RestoredTxn;
 use braid_proto::text::counted;
 use braid_proto::url::Url;
 use braid_world::backoff::Backoff;

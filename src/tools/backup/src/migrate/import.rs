@@ -4,14 +4,14 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, EndpointSession};
-use braid_proto::admin::{RESTORE_SECRET, RESTORED_RANGES_MAX};
-use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::{
+use braid_control::admin::{RESTORE_SECRET, RESTORED_RANGES_MAX};
+use braid_control::pb::restoration_client::RestorationClient;
+use braid_control::pb::{
     BeginRestoreRequest, CompactRestoreRequest, FinishRestoreRequest, GetRestoreRequest, GetRestoreResponse,
     LoadRestoreRequest, ReadRestoredRequest, RestorePart, RestoreProgress, RestoredLease, ShowRestoredRequest,
     UserChange,
 };
+use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use futures::stream;
 use prost::Message as _;
 use tonic::metadata::AsciiMetadataValue;

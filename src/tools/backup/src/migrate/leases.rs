@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use braid_command::client::CommandClient;
+use braid_control::pb::RestoredLease;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::{LeaseLeasesRequest, LeaseRevokeRequest};
-use braid_proto::pb::RestoredLease;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::claim;

@@ -7,11 +7,11 @@
 
 use anyhow::{Context as _, Result};
 use braid_command::client::{CommandClient, EndpointSession};
+use braid_control::pb::user_change::Change;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use braid_proto::pb::user_change::Change;
 use futures::stream;
 use tonic::{Code, Request, Status};
 

@@ -8,7 +8,8 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result};
 use braid_command::client::EndpointSession;
-use braid_proto::pb::{RestoreEnd, RestorePart, RestoredTxn};
+use braid_control::pb::{RestoreEnd, RestorePart};
+use braid_proto::pb::RestoredTxn;
 use prost::Message as _;
 use tokio::task::JoinSet;
 use tonic::Status;

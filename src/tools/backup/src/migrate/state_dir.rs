@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use braid_proto::pb::RestorePart;
+use braid_control::pb::RestorePart;
 use braid_world::durable;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};

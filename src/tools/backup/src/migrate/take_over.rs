@@ -13,11 +13,11 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_proto::alarm::LEFT;
+use braid_control::alarm::LEFT;
+use braid_control::loss::SKIPPED;
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{RestoreEnd, RestorePart, UserChange};
 use braid_proto::etcd::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
-use braid_proto::loss::SKIPPED;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestoreEnd, RestorePart, UserChange};
 use braid_world::world;
 
 use super::clusters::{NEW, OLD, Sides};

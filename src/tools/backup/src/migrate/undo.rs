@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, NoResponseError};
-use braid_proto::alarm::LEFT;
+use braid_control::alarm::LEFT;
 use tokio::time::{sleep, timeout};
 
 use super::clusters::{self, NEW, OLD, Sides};

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use braid_command::client::{CommandClient, EndpointSession};
+use braid_control::pb::{RestorePart, UserChange};
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::{AuthRoleListRequest, AuthStatusRequest, AuthUserListRequest};
-use braid_proto::pb::{RestorePart, UserChange};
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 

@@ -3,7 +3,8 @@
 
 use anyhow::Result;
 use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
-use braid_proto::pb::{RestorePart, RestoredTxn};
+use braid_control::pb::RestorePart;
+use braid_proto::pb::RestoredTxn;
 
 use super::parts::PartBuilder;
 use super::source::PartSink;

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 use anyhow::Result;
 use braid_archive::order::{RevisionedChange, key_of};
 use braid_archive::tail::{Tail, TailBuilder};
-use braid_proto::pb::{RestorePart, RestoreProgress, RestoredChange, RestoredTail};
+use braid_control::pb::{RestorePart, RestoreProgress, RestoredTail};
+use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
 
 use super::parts::parts_of;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use braid_proto::pb::LeaseSpan;
+use braid_control::pb::LeaseSpan;
 use bytes::Bytes;
 
 /// Beyond this many spans of a lease, the two closest are joined.

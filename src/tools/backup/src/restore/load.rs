@@ -14,15 +14,15 @@ use base64::engine::general_purpose::STANDARD;
 use braid_archive::order::key_of;
 use braid_command::client::{CommandClient, EndpointSession, reason};
 use braid_command::progress;
-use braid_proto::admin::RESTORE_SECRET;
-use braid_proto::error;
-use braid_proto::pb::restoration_client::RestorationClient;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{
+use braid_control::admin::RESTORE_SECRET;
+use braid_control::pb::restoration_client::RestorationClient;
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CompactRestoreRequest, FinishRestoreRequest, GetRestoreRequest,
     GetRestoreResponse, LoadRestoreRequest, MetadataContent, RestoreDone, RestoreEnd, RestorePart, RestoreProgress,
     RestoredLease, SourceRoot, Standby, StandbyMetadata, UserChange, UsersAndSettings,
 };
+use braid_proto::error;
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use bytes::Bytes;

@@ -1,6 +1,7 @@
 //! Groups the changes for a new cluster into parts.
 
-use braid_proto::pb::{RestorePart, RestoredChange, RestoredTxn};
+use braid_control::pb::RestorePart;
+use braid_proto::pb::{RestoredChange, RestoredTxn};
 use prost::Message as _;
 
 /// Bytes of keys and values in a part.

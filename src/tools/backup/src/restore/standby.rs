@@ -20,7 +20,7 @@ use braid_archive::manifest::Manifest;
 use braid_archive::name::BackupName;
 use braid_command::client::CommandClient;
 use braid_command::progress;
-use braid_proto::pb::{BeginRestoreResponse, RestoreCheckpoint, RestorePart, RestoreProgress, Standby};
+use braid_control::pb::{BeginRestoreResponse, RestoreCheckpoint, RestorePart, RestoreProgress, Standby};
 use braid_world::world;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
+use braid_control::pb::{DrainProgress, OperatorState, RegionState, StoreState};
 use braid_proto::key::user_key;
-use braid_proto::pb::{
-    CallSeries, CallSummary, CallsResponse, DrainProgress, OperatorState, Peer, Region, RegionReport, RegionState,
-    Store, StoreState, StoreStats,
-};
+use braid_proto::pb::{CallSeries, CallSummary, CallsResponse, Peer, Region, RegionReport, Store, StoreStats};
 
 use super::*;
 use crate::operator::view::OperatorView;

@@ -1,7 +1,7 @@
 //! Files are read as they were written, however they are divided into blocks, and any change to a file is detected.
 
+use braid_control::pb::RestoredLease;
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::pb::RestoredLease;
 use braid_scripts::rng::TestRng;
 
 use super::*;

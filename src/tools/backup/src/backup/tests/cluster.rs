@@ -10,19 +10,20 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::routing::post;
-use braid_proto::admin::HELD_HISTORY;
+use braid_control::admin::HELD_HISTORY;
+use braid_control::pb::archival_server::{Archival, ArchivalServer};
+use braid_control::pb::destination_hold_request::Change as HoldChange;
+use braid_control::pb::{
+    DestinationHoldRequest, DestinationHoldResponse, FollowedRequest, FollowedResponse, KeepHistoryRequest,
+    KeepHistoryResponse, ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease,
+    UserChange, user_change,
+};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::watch_server::{Watch, WatchServer};
 use braid_proto::etcd::etcdserverpb::{AuthUserAddRequest, ResponseHeader, WatchRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
-use braid_proto::pb::archival_server::{Archival, ArchivalServer};
-use braid_proto::pb::destination_hold_request::Change as HoldChange;
-use braid_proto::pb::{
-    DestinationHoldRequest, DestinationHoldResponse, FollowedRequest, FollowedResponse, FollowingBackup,
-    KeepHistoryRequest, KeepHistoryResponse, KeyVersion, ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse,
-    RestorePart, RestoredLease, UserChange, user_change,
-};
+use braid_proto::pb::{FollowingBackup, KeyVersion};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use hyper_util::rt::TokioIo;

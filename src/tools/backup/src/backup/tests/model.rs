@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{RestorePart, RestoredLease, RestoredSetting, UserChange, UsersAndSettings};
 use braid_proto::etcd::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest};
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestorePart, RestoredLease, RestoredSetting, UserChange, UsersAndSettings};
 use tokio::time::sleep;
 
 use super::KEYS;

@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::BackupName;
 use braid_command::stop::StopSignal;
+use braid_control::pb::RestoreProgress;
+use braid_control::pb::{RestorePart, UsersAndSettings};
 use braid_judges::seeds;
-use braid_proto::pb::RestoreProgress;
-use braid_proto::pb::{RestorePart, UsersAndSettings};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Keys;

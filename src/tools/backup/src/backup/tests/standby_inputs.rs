@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use braid_command::stop::StopSignal;
-use braid_proto::pb::{RestorePart, RestoredLease};
+use braid_control::pb::{RestorePart, RestoredLease};
 use tokio::time::sleep;
 
 use super::shared_rng::SharedRng;

@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use braid_command::client::CommandClient;
+use braid_control::pb::RestoreEnd;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
-use braid_proto::pb::RestoreEnd;
 use bytes::Bytes;
 
 use crate::backup::history_hold;

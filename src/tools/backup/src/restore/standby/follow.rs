@@ -10,10 +10,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::name::{BackupName, format_time};
 use braid_command::client::{AuthDeniedError, CommandClient, EndpointSession, NoResponseError, VersionError};
+use braid_control::pb::standby_report::Finding;
+use braid_control::pb::{GetRestoreResponse, RestoreCheckpoint, Standby, StandbyReport, SyncedBackups};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
-use braid_proto::pb::standby_report::Finding;
-use braid_proto::pb::{GetRestoreResponse, RestoreCheckpoint, Standby, StandbyReport, SyncedBackups};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 

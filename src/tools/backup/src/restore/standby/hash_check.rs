@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use braid_archive::name::BackupName;
 use braid_common::range_hash::never_zero;
-use braid_proto::pb::standby_report::Finding;
+use braid_control::pb::standby_report::Finding;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

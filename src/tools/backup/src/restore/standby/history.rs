@@ -10,7 +10,7 @@ use braid_archive::manifest::Manifest;
 use braid_archive::marks::Marks;
 use braid_archive::name::BackupName;
 use braid_archive::tail::{Tail, TailBuilder};
-use braid_proto::pb::{RestoreProgress, RestoredTail};
+use braid_control::pb::{RestoreProgress, RestoredTail};
 use braid_world::world;
 
 use super::{Round, damaged_backup};
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn marks_reveal_a_rollback_to_the_standby_and_between_two_links() {
-        let mark = |id, revision| braid_proto::pb::BackupMark { id, revision };
+        let mark = |id, revision| braid_control::pb::BackupMark { id, revision };
         let link = |revision, marks: &[_]| {
             let name = BackupName { cluster: 1, revision, after: 1, time: revision };
             (name, Manifest { revision, marks: Marks::from_wire(marks), ..Manifest::default() })

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use braid_archive::manifest::Manifest;
 use braid_archive::name::BackupName;
-use braid_proto::pb::{RestoreCheckpoint, StandbyMetadata};
+use braid_control::pb::{RestoreCheckpoint, StandbyMetadata};
 use bytes::Bytes;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};

@@ -4,7 +4,7 @@ use std::slice;
 use std::time::Duration;
 
 use braid_archive::name::BackupName;
-use braid_proto::pb::{RestoreProgress, Standby};
+use braid_control::pb::{RestoreProgress, Standby};
 
 use crate::backup::schedule::{BackupSchedule, ScheduledCommand, Schedules};
 

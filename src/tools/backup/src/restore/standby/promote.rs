@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_archive::manifest::Moment;
 use braid_archive::name::{BackupName, format_time};
 use braid_command::client::{AuthDeniedError, CommandClient, NoResponseError};
-use braid_proto::pb::{GetRestoreResponse, RestoreCheckpoint, RestoreEnd, RestorePart, RestoreProgress};
+use braid_control::pb::{GetRestoreResponse, RestoreCheckpoint, RestoreEnd, RestorePart, RestoreProgress};
 use braid_proto::text::counted;
 use braid_world::backoff::Backoff;
 use tokio::time::sleep;

@@ -11,8 +11,9 @@ use anyhow::{Result, bail};
 use braid_archive::order::{NewestFilter, RevisionedChange, key_of};
 use braid_command::client::EndpointSession;
 use braid_command::{key_text, progress};
+use braid_control::pb::{ListRestoredRequest, RestorePart, RestoreProgress, StandbyMetadata};
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::pb::{ListRestoredRequest, RestorePart, RestoreProgress, RestoredChange, StandbyMetadata};
+use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
 
 use super::history::tail_of_full;

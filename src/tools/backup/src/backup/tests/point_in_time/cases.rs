@@ -1,8 +1,8 @@
 //! What the model leaves open: which users are taken in doubt, backups of 0.1.0, and what commands do about a missing one.
 
+use braid_control::pb::user_change::Change;
+use braid_control::pb::{RestoredLease, UserChange};
 use braid_proto::etcd::etcdserverpb::AuthEnableRequest;
-use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestoredLease, UserChange};
 
 use super::*;
 

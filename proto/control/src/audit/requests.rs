@@ -4,10 +4,12 @@ use std::collections::{BTreeSet, HashMap};
 
 use braid_proto::etcd::etcdserverpb as etcd;
 use braid_proto::key::TAG_USER;
-use braid_proto::{pb, quota};
+use braid_proto::quota;
 use tonic::Streaming;
 
 use super::{AuditKind, AuditRecord};
+use crate::admin::messages;
+use crate::{admin_calls, pb};
 
 /// A request that needs the role `root` or `braid-admin`. The checks for those roles require this trait, so no new call is forgotten.
 pub trait Audited {
@@ -38,7 +40,7 @@ macro_rules! query_unless_order {
     (order $request:ident) => {};
     (secret $request:ident) => {};
     ($kind:ident $request:ident) => {
-        impl Audited for pb::$request {}
+        impl Audited for messages::$request {}
     };
 }
 
@@ -48,7 +50,7 @@ macro_rules! admin_queries {
     };
 }
 
-braid_proto::admin_calls!(admin_queries);
+admin_calls!(admin_queries);
 
 /// Requests of [`AuditKind::Admin`], each with the code that adds its object.
 macro_rules! recorded {

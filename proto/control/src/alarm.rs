@@ -2,10 +2,10 @@
 //!
 //! etcd's API shows a migration as [`UNFINISHED_MOVE`], and does not show a restore.
 
-use crate::cluster_version::{ClusterVersion, Gate};
-use crate::etcd::etcdserverpb::AlarmType;
-use crate::pb::change_members_request::Change;
-use crate::pb::{ClosedBy, ProxyHeartbeatResponse, RaisedAlarm};
+use braid_proto::cluster_version::{ClusterVersion, Gate};
+use braid_proto::etcd::etcdserverpb::AlarmType;
+use braid_proto::pb::change_members_request::Change;
+use braid_proto::pb::{ClosedBy, ProxyHeartbeatResponse, RaisedAlarm};
 
 /// The alarm with which `braid migrate` of 0.6.0 has closed the cluster that it fills, and as which `etcdctl alarm list` shows that. The
 /// number is "move" in ASCII.

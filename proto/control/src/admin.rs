@@ -30,11 +30,18 @@ pub const EVICT_LABEL: (&str, &str) = ("evict-leaders", "true");
 /// The kinds of health findings whose texts have the keys and values of history cursors.
 pub const CURSOR_FINDINGS: [&str; 2] = ["history_cursor", "history_cursor_ignored"];
 
-/// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
-pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
+/// The requests and responses that [`admin_calls`](crate::admin_calls) names. Stores' reports share some of them.
+pub mod messages {
+    pub use braid_proto::pb::{
+        CallsRequest, CallsResponse, EventsRequest, EventsResponse, LoadRequest, LoadResponse, SlowRequestsRequest,
+        SlowRequestsResponse, StatusRequest, StatusResponse, VitalsRequest, VitalsResponse,
+    };
+
+    pub use crate::pb::*;
+}
 
 /// Passes all calls of the admin service to the macro `$then`, each as `method(Request) -> Response: kind, repeat;` after its
-/// documentation. The messages are in [`pb`](crate::pb).
+/// documentation. The messages are in [`messages`].
 ///
 /// The kind is `question`, `order` (its response has a text for people, `failed`), `diagnosis` (a question that members answer even if
 /// they know of no leader), `recent` (a question about the last hour, whose answer depends on the caller's rights) or `secret` (a question

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::cluster_version::Release;
+use braid_proto::cluster_version::Release;
 
 /// The user agent of commands.
 pub const COMMAND_AGENT: &str = concat!("braid/", env!("CARGO_PKG_VERSION"));

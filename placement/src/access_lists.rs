@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::pool::PeerChannel;
+use braid_common::pool::PeerChannel;
+use braid_control::pb::DescribeRequest;
+use braid_control::pb::bundle_client::BundleClient;
 use braid_proto::election_timing::plus_round_trips;
-use braid_proto::pb::bundle_client::BundleClient;
-use braid_proto::pb::{DescribeRequest, Guards};
+use braid_proto::pb::Guards;
 use tonic::{Code, Request, Status};
 
 /// Time limit for an answer without revocation lists.
