@@ -8,6 +8,7 @@ use braid_common::pool::precheck::CLUSTER_KEY;
 use braid_common::pool::{Callee, PoolPeer as Process};
 use braid_control::pb::admin_client::AdminClient;
 use braid_control::pb::admin_server::Admin;
+use braid_control::pb::*;
 use braid_proto::election_timing;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::*;

@@ -11,6 +11,7 @@ use braid_common::budget::{MemoryBudget, MemoryCharge};
 use braid_control::pb::admin_server::{Admin, AdminServer};
 use braid_control::pb::backup_state_server::{BackupState, BackupStateServer};
 use braid_control::pb::users_server::{Users, UsersServer};
+use braid_control::pb::*;
 use braid_placement_client::{PlacementClient, RevisionClient, RevisionClientConfig};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::MemberListRequest;

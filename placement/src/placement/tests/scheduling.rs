@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use braid_control::pb::admin_server::Admin as _;
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::region_plan_request::Plan as Wanted;
+use braid_control::pb::*;
 use braid_planner::handover_notes::{self, HandoverNote};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::split_region_request::By;
