@@ -90,13 +90,14 @@ struct RoundWaiter {
 }
 
 impl Supporters {
-    /// Adds the hosts of `other`. A host that is here already keeps its stretch, which is the older one.
+    /// Adds what `other` relies on. If the two have different stretches of one host, both stretches stay. A host has only one at a time,
+    /// so no round confirms the result, whichever stretch was added first.
     pub fn extend(&mut self, other: &Supporters) {
         other.0.iter().for_each(|(host, stretch)| self.add(*host, *stretch));
     }
 
     pub(crate) fn add(&mut self, host: u64, stretch: Stretch) {
-        if !self.contains(host) {
+        if !self.0.contains(&(host, stretch)) {
             self.0.push((host, stretch));
         }
     }

@@ -87,6 +87,23 @@ fn response_in_a_later_stretch_confirms_nothing() {
     assert_eq!(pair.take_outcomes(), [('a', false), ('b', false)]);
 }
 
+/// The quiescent regions of a store share their supporters, and a flush records the regions in any order.
+#[test]
+fn region_seen_in_a_later_stretch_does_not_confirm_one_seen_in_an_earlier_stretch() {
+    let pair = Pair::new(1);
+    let replaced_region = pair.supporters.clone();
+    pair.granter.end_stretch(1);
+    let current_region = Supporters(vec![(2, pair.granter.stretch_for(1))]);
+    let round = pair.rounds.begin();
+    pair.respond(round, 1_001);
+    assert_eq!(pair.rounds.status(&current_region, round), RoundStatus::Confirmed);
+    for regions in [[&replaced_region, &current_region], [&current_region, &replaced_region]] {
+        let mut shared = Supporters::default();
+        regions.into_iter().for_each(|region| shared.extend(region));
+        assert_eq!(pair.rounds.status(&shared, round), RoundStatus::Ended, "{shared:?}");
+    }
+}
+
 #[test]
 fn response_to_an_earlier_incarnation_confirms_nothing() {
     let pair = Pair::new(1);
