@@ -25,6 +25,7 @@ pub fn run(args: &CertificatesArgs) -> Result<()> {
     }
     durable::create_dir(&args.dir).with_context(|| format!("cannot create the directory {}", args.dir.display()))?;
     let authority = authority(&args.dir)?;
+    must_own_its_files(&args.dir, name)?;
     let hosts = match &args.hosts[..] {
         [] => read_certificate(&args.dir.join(format!("{name}.pem"))).map_or_else(Vec::new, |before| before.hosts),
         named => named.to_vec(),
@@ -41,6 +42,19 @@ pub fn run(args: &CertificatesArgs) -> Result<()> {
         path(format!("{AUTHORITY}.pem"))
     );
     Ok(())
+}
+
+/// Fails if a file of `name` belongs to another name. The key of `api` and the certificate of `api-key` would both be `api-key.pem`.
+fn must_own_its_files(dir: &Path, name: &str) -> Result<()> {
+    let (certificate, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
+    let (file, contents) = if fs::read(&certificate).is_ok_and(|text| pem::key(&text).is_ok()) {
+        (certificate, "a private key")
+    } else if read_certificate(&key).is_some() {
+        (key, "another name's certificate")
+    } else {
+        return Ok(());
+    };
+    bail!("--name {name:?} would overwrite {}, which holds {contents}; specify another name", file.display())
 }
 
 fn read_certificate(path: &Path) -> Option<Certificate> {
@@ -106,6 +120,24 @@ mod tests {
         assert_eq!(made(&["localhost", "127.0.0.1"]), ["localhost", "127.0.0.1"]);
         assert_eq!(made(&[]), ["localhost", "127.0.0.1"]);
         assert_eq!(made(&["a.example"]), ["a.example"]);
+    }
+
+    #[test]
+    fn no_name_overwrites_a_file_of_another_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let create = |name: &str| {
+            run(&CertificatesArgs { dir: dir.path().to_owned(), name: name.to_owned(), hosts: Vec::new(), days: 1 })
+        };
+        assert!(create("ca-key").is_err(), "also in a new directory");
+        for name in ["api", "shop-key", "shop-key"] {
+            create(name).unwrap();
+        }
+        for (name, file) in [("ca-key", "ca-key.pem"), ("api-key", "api-key.pem"), ("shop", "shop-key.pem")] {
+            let before = fs::read(dir.path().join(file)).unwrap();
+            let error = create(name).unwrap_err().to_string();
+            assert!(error.contains(file) && error.ends_with("specify another name"), "{error}");
+            assert_eq!(fs::read(dir.path().join(file)).unwrap(), before);
+        }
     }
 
     #[test]
