@@ -98,8 +98,10 @@ async fn delete_up_to(kv: &RetryingKv, args: &DeleteArgs, end: Bytes, total: u64
     let bar = progress::items("deleting keys", Some(total));
     let (mut start, mut limit, mut due) = (args.prefix.clone(), KeyPage::new(args.rate).next_limit(), Instant::now());
     while start < end {
-        let request = RangeRequest { key: start.clone(), range_end: end.clone(), limit, ..RangeRequest::default() };
-        let page = kv.read(request, args.rate).await?;
+        // The request does not name `end`: two whole keys could exceed the size of a message.
+        let range_end = prefix_end(&args.prefix);
+        let request = RangeRequest { key: start.clone(), range_end, limit, ..RangeRequest::default() };
+        let page = kv.read(request, &end, args.rate).await?;
         if page.batches.is_empty() {
             break;
         }
@@ -133,15 +135,16 @@ impl RetryingKv {
         Ok(found.kvs.first().map(|last| (found.count as u64, last.key.clone())))
     }
 
-    /// The first keys of a range; none only if the range is empty. The server limits the size of each message of the stream.
-    async fn read(&self, request: RangeRequest, rate: u32) -> Result<KeyPage> {
+    /// The first keys of a range that are below `end`; none only if there are none. The server limits the size of each message of the stream.
+    async fn read(&self, request: RangeRequest, end: &Bytes, rate: u32) -> Result<KeyPage> {
         self.call(request, async |mut kv, request, limit| {
             let mut chunks = within(limit, kv.range_stream(request)).await?.into_inner();
             let mut page = KeyPage::new(rate);
             while !page.is_full() {
                 match within(limit, chunks.message()).await {
                     Ok(Some(chunk)) => {
-                        chunk.range_response.iter().flat_map(|part| &part.kvs).for_each(|kv| page.push(kv))
+                        let kvs = chunk.range_response.iter().flat_map(|part| &part.kvs);
+                        kvs.filter(|kv| kv.key < *end).for_each(|kv| page.push(kv));
                     }
                     Err(status) if page.batches.is_empty() => return Err(status),
                     // A compaction may end the stream. Any error that lasts also fails the next call.

@@ -27,6 +27,17 @@ fn count(etcdctl: &Etcdctl, login: &[&str], prefix: &str) -> u64 {
     found["count"].as_u64().unwrap_or(0)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prefix_is_deleted_although_two_of_its_keys_exceed_a_message() {
+    let cluster = TestCluster::dev(&[]);
+    let mut client = etcd_client::Client::connect(&cluster.endpoints, None).await.unwrap();
+    for number in 0..3 {
+        client.put(format!("/long/{number}{}", "k".repeat(1_200_000)), "v", None).await.unwrap();
+    }
+    // At this rate, a page has two keys.
+    assert_eq!(cluster.admin(&["delete", "/long/", "--rate=2", "--yes"])["deleted"], 3);
+}
+
 #[test]
 fn a_prefix_is_deleted_in_steps_also_after_a_kill_and_with_a_login() {
     let cluster = TestCluster::dev(&["--split-keys", "/b/300"]);
