@@ -39,6 +39,8 @@ pub struct ResolvedMember {
     pub membership: Membership,
     /// Its cluster ports, which are not being served yet.
     pub ports: BoundPorts,
+    /// The guards that it has inherited, for [`follow_members`].
+    pub guards: GuardInheritance,
 }
 
 /// Reads the flags of a new cluster. `stores` is the number of stores that the cluster starts with, if the flags determine it.
@@ -165,6 +167,12 @@ pub async fn resolve_membership(
         guards.clear()?;
     }
     guards.save().await?;
+    guards.keep_only_inherited_kinds();
+    if !is_empty {
+        // Certificates may have been revoked while the member was stopped.
+        guards.belong_to(membership.cluster_id);
+        guards.fetch_once(membership.endpoints().into_iter().skip(1).collect()).await;
+    }
     stop.send_replace(true);
     if let Some(task) = serving {
         task.await??;
@@ -173,7 +181,7 @@ pub async fn resolve_membership(
         Some(ports) => ports,
         None => BoundPorts::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?,
     };
-    Ok(Some(ResolvedMember { membership, ports }))
+    Ok(Some(ResolvedMember { membership, ports, guards }))
 }
 
 /// Takes the credential from the data directory. Without one, asks the other members whether it is required by now.
@@ -217,15 +225,19 @@ async fn inherit_guards(
     Ok(())
 }
 
-/// Keeps the credential of a member up to date, and saves it, until the result is dropped.
-pub fn follow_credential(
+/// Keeps a member's inherited guards up to date. Does the same for its credential, and saves that, until the result is dropped.
+pub fn follow_members(
+    guards: GuardInheritance,
     membership: &Membership,
     folder: &DataDir,
     fabric: &RaftTransport,
     process: &ProcessContext,
 ) -> Result<[JoinSet<()>; 2]> {
     let addresses = fabric.addresses.clone();
-    let members = move || addresses.all(Domain::Placement).into_iter().map(|(_, at)| at.to_string()).collect();
+    let members =
+        move || addresses.all(Domain::Placement).into_iter().map(|(_, at)| at.to_string()).collect::<Vec<_>>();
+    let guarded_by = members.clone();
+    guards.follow(move || (guarded_by(), guarded_by()));
     let fetching = process.credential_fetcher(membership.cluster_id, &membership.me().url.addr).follow(members);
     Ok([fetching, credential_file::follow(folder, process.credential)?])
 }

@@ -41,7 +41,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let settled =
         member::resolve_membership(&settings, DataDirRole::Placement, &listed, &mut dir, ports, &process).await?;
-    let Some(ResolvedMember { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
+    let Some(ResolvedMember { membership, ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let run = braid_member::RunMarker::begin(&dir);
     let _own = PoolPeer::own(&membership.me().url.addr, ports.addresses());
@@ -51,7 +51,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
         PlacementMember::open(&membership, settings.is_new, layout, auto_compaction, checks, &dir, &fabric).await?;
     member.persist_addresses_in(dir.path(), membership.roster());
     let mut peers = PeerPort::serve(&fabric, ports, member.add_to(fabric.routes()), &process);
-    let _credential = member::follow_credential(&membership, &dir, &fabric, &process)?;
+    let _credential = member::follow_members(guards, &membership, &dir, &fabric, &process)?;
     let serving = async {
         if member.maybe_force_new_cluster(process.stop.requested()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);

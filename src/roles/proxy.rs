@@ -53,7 +53,7 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         anyhow::Ok(cluster_id)
     };
     let Some(cluster_id) = process.unless_stopped(joining).await? else { return Ok(()) };
-    guards.follow(Arc::clone(&placement));
+    guards.follow_placement(Arc::clone(&placement));
     let links = ClusterClients::new(cluster_id, placement, None, &args.process);
     let identity = ProxyIdentity {
         cluster_id,

@@ -79,7 +79,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let layout = member::layout(&args.member.bootstrap, listed.first_members())?;
     let settled =
         member::resolve_membership(&settings, DataDirRole::Server, &listed, &mut folder, peer_ports, &process).await?;
-    let Some(ResolvedMember { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
+    let Some(ResolvedMember { membership, ports: peer_ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
     args.member.name.clone_from(&membership.me().name);
 
     let run = braid_member::RunMarker::begin(&folder);
@@ -105,7 +105,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     member.persist_addresses_in(server.dir.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
     let mut peers = PeerPort::serve(&server.fabric, peer_ports, routes, &server.process);
-    let _credential = member::follow_credential(&server.membership, &server.dir, &server.fabric, &server.process)?;
+    let _credential = member::follow_members(guards, &server.membership, &server.dir, &server.fabric, &server.process)?;
     let result = server.serve(&member, placement, client_ports, &mut peers).await;
     member.shutdown().await;
     peers.stop().await;

@@ -89,7 +89,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     };
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
     let run = braid_member::RunMarker::begin(&folder);
-    guards.follow(Arc::clone(&placement));
+    guards.follow_placement(Arc::clone(&placement));
     let fabric = Arc::new(RaftTransport::new(
         registered.cluster_id,
         placement.generations().clone(),

@@ -3,12 +3,12 @@
 //! | Process | Asks the members | Keeps an inherited guard |
 //! |---|---|---|
 //! | Store, proxy | At its start, and every few seconds | Until all members answer that they have none |
-//! | Member | Once, when it joins with an empty data directory | Until a flag of its own replaces it |
+//! | Member | When it joins with an empty data directory; from then on like a store, for the guards that it got | Until a flag replaces it |
 //!
 //! Any member answers, with or without a leader. A process that has saved nothing waits for an answer before it serves.
 //!
-//! Members do not follow each other and do not save their flags, because one flag would become a permanent setting of the cluster.
-//! Version 0.3.0 did both. What it has saved stays in force until a flag replaces it.
+//! A running member inherits no further kinds of guards, and does not save its flags, because one flag would become a permanent setting of
+//! the cluster. It follows only the other members' flags, so two members cannot keep an outdated list alive for each other.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -49,6 +49,8 @@ pub struct GuardInheritance {
     held: Vec<Guard>,
     /// Whether the process is a store or a proxy.
     follows_members: bool,
+    /// Whether guards that other members have inherited themselves are ignored.
+    follows_only_flags: bool,
     /// The peer names in `held` are from before this start. The members may have other names by now.
     is_unconfirmed: bool,
     /// The data directory, if there is one, and whether its file has the guards in force.
@@ -88,6 +90,7 @@ impl GuardInheritance {
             wanted: security.inheritable(),
             held: Vec::new(),
             follows_members,
+            follows_only_flags: false,
             is_unconfirmed: follows_members,
             dir: dir.map(|dir| dir.path().to_owned()),
             is_saved: true,
@@ -137,17 +140,29 @@ impl GuardInheritance {
         Ok(())
     }
 
-    /// Keeps asking, until the process ends.
-    pub fn follow(mut self, placement: Arc<PlacementClient>) {
+    /// A member has determined its cluster. From now on it asks only for the kinds of guards that it has inherited.
+    pub fn keep_only_inherited_kinds(&mut self) {
+        self.wanted.retain(|kind| self.held.iter().any(|guard| guard.kind() == *kind));
+        self.follows_only_flags = true;
+    }
+
+    /// Keeps asking, until the process ends. `members` returns the addresses to ask, and those of all current members if they are known.
+    pub fn follow(mut self, members: impl Fn() -> (Vec<String>, Vec<String>) + Send + 'static) {
         if self.wanted.is_empty() {
             return;
         }
         tokio::spawn(async move {
             loop {
-                self.try_round(placement.endpoints(), &placement.reported_members(), Duration::MAX).await;
+                let (asked, all) = members();
+                self.try_round(asked, &all, Duration::MAX).await;
                 sleep(INTERVAL).await;
             }
         });
+    }
+
+    /// Like [`Self::follow`], for the members that a store or a proxy knows.
+    pub fn follow_placement(self, placement: Arc<PlacementClient>) {
+        self.follow(move || (placement.endpoints(), placement.reported_members()));
     }
 
     async fn try_round(&mut self, members: Vec<String>, all: &[String], limit: Duration) {
@@ -194,6 +209,7 @@ impl GuardInheritance {
     fn choose(&self, responses: &MemberGuardResponses, is_complete: bool) -> Vec<Guard> {
         let of_kind = |kind: &GuardKind| {
             let offered = responses.guards.iter().flat_map(|response| &response.lists);
+            let offered = offered.filter(|guard| !(self.follows_only_flags && guard.is_inherited));
             let offered: Vec<&Guard> = offered.filter(|guard| guard.kind() == *kind).collect();
             let chosen = choose(self.held.iter().find(|guard| guard.kind() == *kind), &offered, is_complete)?;
             Some(Guard { follows_members: chosen.follows_members && self.follows_members, ..chosen })

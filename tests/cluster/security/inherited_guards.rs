@@ -154,7 +154,7 @@ fn must_be_guarded(files: &CertificateDir, url: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_without_lists_refuses_what_the_members_refuse() {
     let (files, mut cluster) = (CertificateDir::new(), TestCluster::empty());
-    ["peer", "mallory", "lost", "later"].iter().for_each(|name| drop(files.sign(name, 100)));
+    ["peer", "mallory", "lost", "later", "last"].iter().for_each(|name| drop(files.sign(name, 100)));
     files.revoke(&["lost"]);
     let [n1, n2, disk, open_disk, proxy, n1_clients, n2_clients] = std::array::from_fn(|_| free_tls_url());
     let (plain, revoked) = (free_url(), files.path("revoked"));
@@ -171,8 +171,8 @@ async fn a_process_without_lists_refuses_what_the_members_refuse() {
     let (alone, both) = (format!("--initial-cluster=n1={n1}"), format!("--initial-cluster=n1={n1},n2={n2}"));
     let client_urls = format!("--listen-client-urls={plain},{n1_clients}");
     let lists = [
-        "--peer-cert-allowed-cn=peer,lost,later",
-        "--client-cert-allowed-cn=peer,lost,later",
+        "--peer-cert-allowed-cn=peer,lost,later,last",
+        "--client-cert-allowed-cn=peer,lost,later,last",
         &format!("--peer-crl-file={revoked}"),
         &format!("--client-crl-file={revoked}"),
     ];
@@ -231,6 +231,14 @@ async fn a_process_without_lists_refuses_what_the_members_refuse() {
     cluster.process("n1").restart().unwrap();
     must_be_guarded(&files, &n2);
     must_be_guarded(&files, &n2_clients);
+
+    // The member that has joined follows later revocations too.
+    wait_served(&files, &n2, "last");
+    files.revoke(&["lost", "later", "last"]);
+    for url in [&n2, &n2_clients] {
+        wait_for("the member to get the new list", || (!serves(&files, url, "last")).then_some(()));
+        assert!(files.rejection(url, &files.client("last")).contains(REVOKED), "{url}");
+    }
 
     // A port that asks for no certificates cannot apply any list.
     let mut args = texts(&["store", "--name=open", "--quota-backend-bytes=1GiB", "--data-dir", &cluster.path("open")]);
