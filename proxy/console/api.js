@@ -8,7 +8,6 @@ const READS_MAX = 4;
 const READ_TIMEOUT_MS = 20000;
 const CHANGE_TIMEOUT_MS = 45000;
 const PROBE_TIMEOUT_MS = 5000;
-const UNIMPLEMENTED = 12;
 
 /** The server has rejected a request. `code` is gRPC's. */
 export class Refusal extends Error {
@@ -127,10 +126,7 @@ export const etcd = (path, body, signal) => post(`/v3/${path}`, body, signal);
  * @returns {Promise<Admin[Method]["response"]>}
  */
 export async function admin(method, body, signal) {
-  const answer = await post(`/console/api/${method}`, body, signal).catch((error) => {
-    // Gate::Since0_7.
-    throw error.code === UNIMPLEMENTED ? new Refusal("The placement leader runs 0.6: use braid admin until it is upgraded.", error.code) : error;
-  });
+  const answer = await post(`/console/api/${method}`, body, signal);
   if (answer.failed) throw new Refusal(answer.failed, 9);
   // An empty answer would look as if nothing had happened.
   if (answer.coverage && answer.coverage.from_ms === answer.coverage.until_ms) throw new Refusal("Only the last hour is retained.", 11);

@@ -10,11 +10,9 @@ const FINDINGS = /^(backup|standby|restore|history_held|hold_ended)/;
 
 export function show() {
   const events = recentEvents("Events of the last hour", "BACKUP", 3600);
-  const { header, backups = [], standby, members = [], findings = [], notices = [] } = query("Health").get();
+  const { backups = [], standby, members = [], findings = [], notices = [] } = query("Health").get();
   // Any member reports the health, but only the leader adds the backups.
   if (!members.some((member) => member.leads)) throw new Refusal("placement has no leader", 14, true);
-  // Gate::Since0_7.
-  if (!header?.release) throw new Refusal("the placement leader runs 0.6, which lists no backups. Health shows those that are late.", 12);
   const rows = backups.flatMap((destination) => (destination.commands || [null]).map((command) => ({ ...destination, command })));
   return [
     el("h1", {}, "Backups"),

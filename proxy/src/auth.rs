@@ -39,7 +39,6 @@ use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_tls::CommonName;
-use braid_world::clocks::MonotonicTime;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName};
 use parking_lot::RwLock;
@@ -137,7 +136,7 @@ impl From<CredentialsRef<'_>> for UserCredentials {
 /// Users and roles as this proxy knows them.
 pub struct Auth {
     gate: AtomicU8,
-    state: RwLock<AuthCache>,
+    state: RwLock<AuthStore>,
     /// The version of the book. It is set last, so what is decided after reading it is decided by this version or a later one.
     version: AtomicU64,
     /// Notifies of every response from placement, even if nothing has changed.
@@ -155,31 +154,12 @@ pub struct Auth {
     passwords: Passwords,
 }
 
-struct AuthCache {
-    store: AuthStore,
-    /// `Gate::Since0_7`: stores and sequencers of 0.6.0 do not check the versions that requests carry. Beside them, this proxy may decide
-    /// by this book only until then. `None`: there is no limit.
-    until: Option<MonotonicTime>,
-}
-
-impl Default for AuthCache {
-    fn default() -> Self {
-        Self { store: AuthStore::default(), until: Some(MonotonicTime::default()) }
-    }
-}
-
-impl AuthCache {
-    fn decides(&self) -> bool {
-        self.until.is_none_or(|until| MonotonicTime::monotonic() < until)
-    }
-}
-
 impl Auth {
     /// Starts with the saved users, which count only for [`RightsAge::Any`].
     pub fn new(config: &AuthConfig) -> Arc<Self> {
         Arc::new(Self {
             gate: AtomicU8::new(UNHEARD),
-            state: RwLock::new(AuthCache { store: config.saved_users.clone(), ..AuthCache::default() }),
+            state: RwLock::new(config.saved_users.clone()),
             version: AtomicU64::new(0),
             heard: watch::Sender::new(()),
             changed: watch::Sender::new(()),
@@ -234,9 +214,6 @@ impl Auth {
             return (gate == OFF).then_some(Ok(Caller::ANYBODY));
         }
         let state = self.state.read();
-        if rights == RightsAge::Checked && !state.decides() {
-            return None;
-        }
         match self.name_in(&state, shown, rights) {
             Err(IdentifyError::NewKey) => None,
             name => Some(self.named(name.map(Some))),
@@ -265,13 +242,6 @@ impl Auth {
             tracing::info!(target: LOG_TARGET, user = name, why = why.message(), "authentication failed");
         })?;
         Ok(revision)
-    }
-
-    /// Identifies a caller without a token, with [`RightsAge::Known`]. `Gate::Since0_7`: only `braid admin bundle` of 0.6.0 sends a
-    /// password instead of using the diagnosis login.
-    pub(crate) async fn caller_by_password(self: &Arc<Self>, name: &str, password: String) -> Result<Caller, Status> {
-        self.check_password(name, password).await?;
-        self.named(Ok(Some(name.into())))
     }
 
     fn named(self: &Arc<Self>, name: Result<Option<Arc<str>>, IdentifyError>) -> Result<Caller, Status> {
@@ -350,10 +320,8 @@ impl Auth {
     pub(crate) fn knows(&self, rights: RightsAge) -> bool {
         match self.gate.load(Ordering::Acquire) {
             _ if rights == RightsAge::Newest => false,
-            OFF => true,
-            _ if rights == RightsAge::Any => true,
-            ON => rights == RightsAge::Known || self.state.read().decides(),
-            _ => false,
+            ON | OFF => true,
+            _ => rights == RightsAge::Any,
         }
     }
 
@@ -370,7 +338,7 @@ impl Auth {
     /// The same before placement has answered. Everyone may ask only if nothing says that authentication is enabled.
     fn name_by_saved_users(&self, credentials: &UserCredentials) -> Result<Option<Arc<str>>, IdentifyError> {
         let state = self.state.read();
-        if state.store.is_enabled() {
+        if state.is_enabled() {
             return self.name_in(&state, credentials.borrowed(), RightsAge::Any).map(Some);
         }
         let was_enabled_since = CredentialTracker::of_process().is_some_and(CredentialTracker::is_required);
@@ -379,13 +347,13 @@ impl Auth {
 
     fn name_in(
         &self,
-        state: &AuthCache,
+        state: &AuthStore,
         shown: CredentialsRef<'_>,
         rights: RightsAge,
     ) -> Result<Arc<str>, IdentifyError> {
         match (shown.token, shown.common_name) {
-            (Some(token), _) if rights == RightsAge::Any => self.tokens.check_limited(token, &state.store),
-            (Some(token), _) => self.tokens.check(token, &state.store),
+            (Some(token), _) if rights == RightsAge::Any => self.tokens.check_limited(token, state),
+            (Some(token), _) => self.tokens.check(token, state),
             (None, Some(name)) => Ok(Arc::clone(name)),
             (None, None) => Err(IdentifyError::Nobody),
         }
@@ -397,7 +365,7 @@ impl Auth {
     }
 
     pub fn read<T>(&self, reader: impl FnOnce(&AuthStore) -> T) -> T {
-        reader(&self.state.read().store)
+        reader(&self.state.read())
     }
 
     pub fn passwords(&self) -> &Passwords {
@@ -409,21 +377,20 @@ impl Auth {
     /// # Errors
     /// There is no key to sign it with.
     pub fn issue(&self, name: &str, revision: u64) -> Result<String, Status> {
-        self.tokens.issue(name, revision, &self.state.read().store)
+        self.tokens.issue(name, revision, &self.state.read())
     }
 
     /// The same while placement has no leader: only for administrators, and only for calls with [`RightsAge::Any`].
     pub(crate) fn issue_limited(&self, name: &str, revision: u64) -> Result<String, Status> {
         let state = self.state.read();
-        state.store.require_admin(name).map_err(|_| error::NO_LEADER)?;
-        self.tokens.issue_limited(name, revision, &state.store)
+        state.require_admin(name).map_err(|_| error::NO_LEADER)?;
+        self.tokens.issue_limited(name, revision, &state)
     }
 
     fn may(&self, name: &str, ranges: &[(Access, RequestedKeys)]) -> Result<(), EtcdStatus> {
         let state = self.state.read();
-        let may =
-            ranges.iter().all(|(access, keys)| state.store.is_permitted(name, *access, &keys.key, &keys.range_end));
-        if may || !state.store.is_enabled() { Ok(()) } else { Err(error::PERMISSION_DENIED) }
+        let may = ranges.iter().all(|(access, keys)| state.is_permitted(name, *access, &keys.key, &keys.range_end));
+        if may || !state.is_enabled() { Ok(()) } else { Err(error::PERMISSION_DENIED) }
     }
 }
 
@@ -471,7 +438,7 @@ impl Caller {
     /// Permission is denied.
     pub fn require_admin(&self) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
-        known.auth.state.read().store.require_admin(&known.name).map_err(audit::deny)
+        known.auth.state.read().require_admin(&known.name).map_err(audit::deny)
     }
 
     /// Fails unless the caller has all rights.
@@ -480,12 +447,12 @@ impl Caller {
     /// Permission is denied.
     pub fn require_root(&self) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
-        known.auth.state.read().store.require_root(&known.name).map_err(audit::deny)
+        known.auth.state.read().require_root(&known.name).map_err(audit::deny)
     }
 
     /// The same for calls that continue either way, and so are not audited as denied.
     pub fn is_root(&self) -> bool {
-        self.0.as_ref().is_none_or(|known| known.auth.state.read().store.require_root(&known.name).is_ok())
+        self.0.as_ref().is_none_or(|known| known.auth.state.read().require_root(&known.name).is_ok())
     }
 
     /// Fails unless the caller has this access to all of `keys`.
@@ -495,20 +462,20 @@ impl Caller {
     pub fn may_all<'a>(&self, access: Access, keys: impl IntoIterator<Item = &'a [u8]>) -> Result<(), Status> {
         let Some(known) = &self.0 else { return Ok(()) };
         let state = known.auth.state.read();
-        let may = keys.into_iter().all(|key| state.store.is_permitted(&known.name, access, key, b""));
+        let may = keys.into_iter().all(|key| state.is_permitted(&known.name, access, key, b""));
         if may { Ok(()) } else { Err(error::PERMISSION_DENIED.into()) }
     }
 
     /// See [`AuthStore::permitted`]. Empty while authentication is off.
     pub fn permitted(&self, access: Access) -> Vec<KeyRange> {
-        self.0.as_ref().map_or_else(Vec::new, |known| known.auth.state.read().store.permitted(&known.name, access))
+        self.0.as_ref().map_or_else(Vec::new, |known| known.auth.state.read().permitted(&known.name, access))
     }
 
     /// Whether the caller may read all keys of etcd's `(key, range_end)`.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
         self.0
             .as_ref()
-            .is_none_or(|known| known.auth.state.read().store.is_permitted(&known.name, Access::Read, key, range_end))
+            .is_none_or(|known| known.auth.state.read().is_permitted(&known.name, Access::Read, key, range_end))
     }
 
     /// Whether authentication is off for this caller.

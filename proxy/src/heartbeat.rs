@@ -9,9 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use braid_common::peer_credential::CredentialTracker;
 use braid_common::readiness::ReadinessState;
-use braid_control::alarm;
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm, StoresSize};
 use braid_proto::{cert_expiry, election_timing, error, limits_reached};
@@ -156,8 +154,6 @@ impl Heartbeater {
             name: config.name.clone(),
             client_urls: config.client_urls.clone(),
             peer_urls: config.peer_urls.clone(),
-            // For 0.6.0, until `Gate::Since0_7`.
-            knows_quotas: true,
             txn_ops_max: config.max_txn_ops as u64,
             request_bytes_max: config.max_request_bytes as u64,
             ..Default::default()
@@ -227,11 +223,6 @@ impl Heartbeater {
                 None => std::future::pending().await,
             }
         }
-    }
-
-    /// The cluster version, as far as this proxy knows.
-    pub fn cluster_version(&self) -> ClusterVersion {
-        self.placement.cluster_version()
     }
 
     /// Placement's raft term, for headers.
@@ -441,7 +432,7 @@ impl ClusterStatus {
             return self.clone();
         }
         let raft_term = response.raft_term.max(1);
-        let (alarms, closed_by) = alarm::of_heartbeat(response);
+        let (alarms, closed_by) = (response.alarms.clone(), response.closed_by.unwrap_or_default());
         Self {
             members: response.members.clone(),
             leader_member: response.leader_member,

@@ -26,9 +26,7 @@ use std::time::Duration;
 
 use braid_auth::{ROOT, RequiredPermissions};
 use braid_common::pool::explain;
-use braid_control::alarm;
 use braid_control::audit::Audited;
-use braid_control::command_version::outdated_request;
 use braid_control::loss;
 use braid_control::pb::restoration_server::Restoration;
 use braid_control::pb::standby_report::Finding;
@@ -36,14 +34,15 @@ use braid_control::pb::{
     BeginRestoreRequest, BeginRestoreResponse, CompactRestoreRequest, CompactRestoreResponse, FinishRestoreRequest,
     GetRestoreRequest, GetRestoreResponse, ListRestoredRequest, ListRestoredResponse, LoadRestoreRequest,
     LoadRestoreResponse, ReadRestoredRequest, ReadRestoredResponse, ReportRestoreRequest, ReportRestoreResponse,
-    ReportStandbyResponse, RestoreCheckpoint, RestoreDone, RestoreEnd, RestorePart, RestoreStep, RestoredLease,
-    RestoredSetting, ShowRestoredRequest, ShowRestoredResponse, StandbyReport, UserChange,
+    ReportStandbyResponse, RestoreCheckpoint, RestoreDone, RestoreEnd, RestorePart, RestoredLease, RestoredSetting,
+    ShowRestoredRequest, ShowRestoredResponse, StandbyReport, UserChange,
 };
 use braid_placement_client::{ClientError, RevisionClient};
 use braid_proto::error;
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
+use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::{
     CompactRequest, GrantLeaseRequest, LeaseRange, RestoreRequest, RestoredChange, RestoredTxn, region_request,
     region_response,
@@ -55,7 +54,7 @@ use braid_store_client::{RegionClient, read_revision};
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
@@ -140,21 +139,10 @@ impl RestoreService {
         let user = self.context.auth.known_user(request.metadata().as_ref(), request.extensions().get());
         user.is_some_and(|user| *user == *ROOT)
     }
-
-    /// Moves the sequencer of an open cluster.
-    async fn raise(&self, end: RestoreEnd) -> Result<RestoreDone, Status> {
-        self.context.must_be_open().await?;
-        let revision = with_bump(RestoreEnd { compacted: 0, ..end }).revision;
-        until_known(false, |_| skip_to(&self.context.sequencer, revision)).await?;
-        let revision = read_revision::take(&self.context.sequencer, timeouts()).await?.revision;
-        Ok(RestoreDone { revision, ..RestoreDone::default() })
-    }
 }
 
 #[tonic::async_trait]
 impl Restoration for RestoreService {
-    type RestoreStepsStream = BoxStream<'static, Result<RestoreDone, Status>>;
-
     async fn begin_restore(
         &self,
         request: Request<BeginRestoreRequest>,
@@ -218,9 +206,12 @@ impl Restoration for RestoreService {
     async fn raise_revision(&self, request: Request<RestoreEnd>) -> Result<Response<RestoreDone>, Status> {
         self.context.require_root(&request).await?;
         let before = self.context.sequencer.max_seen_revision().1;
-        let done = self.raise(request.into_inner()).await?;
-        audit::revision_raised(before, done.revision);
-        Ok(Response::new(done))
+        self.context.must_be_open().await?;
+        let revision = with_bump(RestoreEnd { compacted: 0, ..request.into_inner() }).revision;
+        until_known(false, |_| skip_to(&self.context.sequencer, revision)).await?;
+        let revision = read_revision::take(&self.context.sequencer, timeouts()).await?.revision;
+        audit::revision_raised(before, revision);
+        Ok(Response::new(RestoreDone { revision, ..RestoreDone::default() }))
     }
 
     async fn report_standby(&self, request: Request<StandbyReport>) -> Result<Response<ReportStandbyResponse>, Status> {
@@ -239,12 +230,6 @@ impl Restoration for RestoreService {
         let restored = Box::pin(resumable::finish(&self.context, &secret, requests)).await?;
         self.context.heartbeater.fresh_or_last_status().await;
         Ok(Response::new(restored))
-    }
-
-    /// `Gate::Since0_7`: `braid migrate` of 0.6.0 tells braid from etcd by this error.
-    async fn restore(&self, request: Request<Streaming<RestorePart>>) -> Result<Response<RestoreDone>, Status> {
-        self.context.require_root(&request).await?;
-        Err(outdated_request())
     }
 
     async fn report_restore(
@@ -266,25 +251,6 @@ impl Restoration for RestoreService {
         }
         audit::with(|record| record.end_reported(succeeded));
         Ok(Response::new(ReportRestoreResponse {}))
-    }
-
-    /// `Gate::Since0_7`: an import of 0.6.0 raises the revision like this.
-    async fn restore_steps(
-        &self,
-        request: Request<Streaming<RestoreStep>>,
-    ) -> Result<Response<Self::RestoreStepsStream>, Status> {
-        self.context.require_root(&request).await?;
-        let step = request.into_inner().message().await?.filter(|step| step.again).and_then(|step| step.part);
-        let only_end = |part: &RestorePart| *part == RestorePart { end: part.end, ..RestorePart::default() };
-        let end = step.filter(only_end).and_then(|part| part.end).ok_or_else(|| {
-            Status::failed_precondition(
-                "braid: this braid migrate is older than the servers: use that of their release",
-            )
-        })?;
-        let before = self.context.sequencer.max_seen_revision().1;
-        let done = self.raise(end).await?;
-        audit::revision_raised(before, done.revision);
-        Ok(Response::new(stream::iter([Ok(done)]).boxed()))
     }
 }
 
@@ -584,8 +550,7 @@ where
 
 /// Has placement store that no restore is unfinished.
 async fn mark_finished(context: &ProxyContext) -> Result<(), Status> {
-    let change = || alarm::set_restoring(false, context.heartbeater.cluster_version());
-    until_confirmed(|| members::change(context, change(), timeouts())).await
+    until_confirmed(|| members::change(context, Change::SetRestoring(false), timeouts())).await
 }
 
 /// Makes a change of placement's alarms, and repeats it if placement has not confirmed it: the second time changes nothing. If the last one

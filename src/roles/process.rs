@@ -193,7 +193,7 @@ impl ProcessContext {
     }
 }
 
-/// The process's own health checks pass the guard of its cluster port, which takes a call without a release for one of 0.6.
+/// The process's own health checks pass the guard of its cluster port, which refuses a call without a release.
 async fn with_own_release(mut request: Request) -> Request {
     request.headers_mut().insert(RELEASE_HEADER, HeaderValue::from_static(OWN_RELEASE));
     request

@@ -16,8 +16,6 @@ use std::time::Duration;
 
 use braid_common::pool::PoolPeer;
 use braid_host::Host;
-use braid_placement_client::PlacementClient;
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::StoreId;
 use braid_store_client::RegionClient;
 use braid_store_client::stores::CheckedOver;
@@ -41,7 +39,6 @@ pub struct ConnectionCheck {
     pub store_id: StoreId,
     pub host: Arc<Host>,
     pub cluster: Arc<RegionClient>,
-    pub placement: Arc<PlacementClient>,
 }
 
 impl ConnectionCheck {
@@ -125,9 +122,6 @@ impl ConnectionCheck {
     /// The stores in other processes that respond on raft's open connections. Those with the next higher ids come first, so that the stores
     /// of a cluster have different first partners.
     fn partners(&self) -> Vec<StoreId> {
-        if !self.placement.cluster_version().allows(Gate::Since0_7) {
-            return Vec::new();
-        }
         let statuses = self.host.support().statuses(MonotonicTime::monotonic());
         let responding = statuses.into_iter().filter(|status| status.held.is_some()).map(|status| StoreId(status.host));
         let mut partners: Vec<StoreId> =

@@ -273,7 +273,7 @@ impl HeartbeatWorker {
             self.context.lease_expiry.set(expiry);
             self.context.sequencer.observe_auth_version(response.auth_version);
             if self.context.has_lost_writes.load(Ordering::Acquire) {
-                self.on_loss_reported(response.has_ended_history, response.drop_below);
+                self.on_loss_reported(response.has_ended_history(), response.drop_below);
             }
         }
         if let Some(prefixes) = self.quotas.on_orders(response.quotas.unwrap_or_default(), Instant::now()) {
@@ -292,20 +292,13 @@ impl HeartbeatWorker {
     }
 
     /// Step 4 of [`lost_writes`].
-    fn on_loss_reported(&self, has_ended_history: Option<bool>, revision: i64) {
-        match has_ended_history {
-            Some(false) => return,
-            Some(true) => {
-                if !self.compaction.end_history_below(revision) {
-                    return;
-                }
-                let kv = self.host.db().path().to_owned();
-                if let Err(error) = lost_writes::remove_note(kv.parent().unwrap_or(&kv)) {
-                    tracing::warn!(%error, "cannot remove the file WRITES-LOST, so the next start ends all watches again");
-                }
-            }
-            // Gate::Since0_7.
-            None => tracing::warn!("placement's leader runs 0.6.0: restart caching clients, and make a full backup"),
+    fn on_loss_reported(&self, has_ended_history: bool, revision: i64) {
+        if !has_ended_history || !self.compaction.end_history_below(revision) {
+            return;
+        }
+        let kv = self.host.db().path().to_owned();
+        if let Err(error) = lost_writes::remove_note(kv.parent().unwrap_or(&kv)) {
+            tracing::warn!(%error, "cannot remove the file WRITES-LOST, so the next start ends all watches again");
         }
         self.context.has_lost_writes.store(false, Ordering::Release);
     }

@@ -201,12 +201,8 @@ impl Store {
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
         let mut tasks = vec![heartbeat, ticker, flushes, flow, disk_check, fitness, counts, wait];
         metrics::counter!("braid_store_lock_waits_total").increment(0);
-        let connection_check = ConnectionCheck {
-            store_id: config.store_id,
-            host: Arc::clone(&host),
-            cluster: Arc::clone(&cluster),
-            placement: Arc::clone(&placement),
-        };
+        let connection_check =
+            ConnectionCheck { store_id: config.store_id, host: Arc::clone(&host), cluster: Arc::clone(&cluster) };
         tasks.push(tokio::spawn(connection_check.run(stopped.clone())));
         tasks.push(start_tuner(&config, &host, Arc::clone(&space), stopped));
         let mut store = Self {

@@ -170,8 +170,6 @@ pub async fn txn_heartbeat(region: Arc<RegionPeer>, hold: HoldRequest, epoch: Re
     let held = region.with_leader_state(RequestScope { epoch, keys: &[] }, |pipeline, _| HoldResponse {
         over: !pipeline.on_txn_heartbeat(hold.txn.unwrap_or_default()),
         leader: pipeline.leader_token(),
-        // `Gate::Since0_7`.
-        evaluates_ranges: true,
     });
     match held {
         Ok((term, held)) => region.response_if_leader(term, epoch, region_response::Result::Hold(held)).await,

@@ -29,11 +29,14 @@ pub fn early_response(path: &str, headers: &HeaderMap) -> Option<Status> {
     if !path.starts_with("/braid.") {
         return None;
     }
+    let server = Release::CURRENT;
     match headers.get(USER_AGENT).and_then(release_of) {
-        Some(command) if command < Release::CURRENT && !command.is_neighbour(Release::CURRENT) => {
-            Some(command_too_old(command))
+        Some(command) if command < server && !command.is_neighbour(server) => {
+            Some(refusal(command, format_args!("use the command of {server}")))
         }
-        Some(command) if !command.is_neighbour(Release::CURRENT) => Some(server_too_old(command, Release::CURRENT)),
+        Some(command) if !command.is_neighbour(server) => {
+            Some(refusal(command, format_args!("use the command of {server}, or upgrade the servers first")))
+        }
         _ => (path == CHECK_PATH).then(|| Status::ok("")),
     }
 }
@@ -41,7 +44,7 @@ pub fn early_response(path: &str, headers: &HeaderMap) -> Option<Status> {
 /// Asks the server behind `channel` whether it works with this command.
 ///
 /// # Errors
-/// The server's refusal, or the error of the call. A server up to 0.6 returns `UNIMPLEMENTED`.
+/// The server's refusal, or the error of the call. A server that is too old for this call, or is not braid, returns `UNIMPLEMENTED`.
 pub async fn check(channel: Channel) -> Result<(), Status> {
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.map_err(|error| Status::from_error(error.into()))?;
@@ -49,26 +52,13 @@ pub async fn check(channel: Channel) -> Result<(), Status> {
     client.server_streaming(Request::new(()), path, codec).await?.into_inner().message().await.map(drop)
 }
 
-/// The refusal of a request that only commands before 0.6 send. `Gate::Since0_7`: needed while commands without a version are served.
-pub fn outdated_request() -> Status {
-    command_too_old("0.5 or older")
-}
-
-/// The refusal of a command whose release is too far after that of the server.
-pub fn server_too_old(command: Release, server: Release) -> Status {
-    refusal(command, server, format_args!("use the command of {server}, or upgrade the servers first"))
-}
-
 /// Whether a call has failed because the releases are too far apart. Retries cannot help.
 pub fn is_refusal(status: &Status) -> bool {
     status.metadata().contains_key(REFUSAL_KEY)
 }
 
-fn command_too_old(command: impl fmt::Display) -> Status {
-    refusal(command, Release::CURRENT, format_args!("use the command of {}", Release::CURRENT))
-}
-
-fn refusal(command: impl fmt::Display, server: Release, remedy: fmt::Arguments<'_>) -> Status {
+fn refusal(command: Release, remedy: fmt::Arguments<'_>) -> Status {
+    let server = Release::CURRENT;
     let mut status = Status::failed_precondition(format!(
         "braid: the command has version {command} and the server has {server}, but they may be at most one release apart: {remedy}"
     ));

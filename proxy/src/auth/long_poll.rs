@@ -9,19 +9,17 @@ use std::time::Duration;
 use braid_auth::{AuthRowError, AuthRowKey, AuthStore, PageReader};
 use braid_control::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::cluster_version::Gate;
 use braid_proto::election_timing::{plus_elections, plus_round_trips};
 use braid_proto::id::ClusterId;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::backoff::Backoff;
-use braid_world::clocks::MonotonicTime;
 use braid_world::{sabotage, world};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
-use super::{Auth, AuthCache, OFF, ON, RightsAge, UNHEARD};
+use super::{Auth, OFF, ON, RightsAge, UNHEARD};
 use crate::control_calls::ControlCalls as _;
 
 /// Time limit for a response. Placement delays it for up to a second.
@@ -61,7 +59,7 @@ impl Auth {
 
     /// Asks once.
     async fn poll(&self, placement: &PlacementClient, who: FollowUsersRequest, backoff: &mut Backoff) {
-        let (asked, request) = (MonotonicTime::monotonic(), FollowUsersRequest { version: self.known(), ..who });
+        let request = FollowUsersRequest { version: self.known(), ..who };
         let mut requesting = pin!(request_users(placement, request, Instant::now() + plus_round_trips(POLL_TIMEOUT)));
         let response = loop {
             match timeout(PAGE_TIMEOUT, &mut requesting).await {
@@ -70,12 +68,9 @@ impl Auth {
                 Err(_) => {}
             }
         };
-        if placement.cluster_version().allows(Gate::Since0_7) {
-            self.stop_expiring();
-        }
         match response {
             Ok(response) => {
-                self.on_response(request.version, response, asked);
+                self.on_response(request.version, response);
                 if self.load_failure.get().is_none() {
                     *backoff = BACKOFF;
                     return;
@@ -85,13 +80,6 @@ impl Auth {
             Err(error) => tracing::debug!(%error, "cannot get users and roles from placement"),
         }
         tokio::time::sleep(backoff.advance()).await;
-    }
-
-    /// `Gate::Since0_7`: all stores and sequencers check the versions that requests carry.
-    pub(super) fn stop_expiring(&self) {
-        if self.state.write().until.take().is_some() {
-            self.heard.send_replace(());
-        }
     }
 
     /// Waits until this proxy knows every change that placement had answered when this was called. Concurrent callers share requests.
@@ -130,7 +118,7 @@ impl Auth {
                 .inspect_err(|error| tracing::debug!(%error, "cannot get users and roles from placement"))
                 .ok()?;
             let (mut heard, version) = (self.heard.subscribe(), response.version);
-            self.on_response(request.version, response, MonotonicTime::monotonic());
+            self.on_response(request.version, response);
             if self.known().is_some_and(|known| known >= version) {
                 return Some(());
             }
@@ -159,8 +147,8 @@ impl Auth {
         (self.gate.load(Ordering::Acquire) != UNHEARD).then(|| self.version())
     }
 
-    /// Processes the response to a request that was sent at `asked` with `version`.
-    pub(super) fn on_response(&self, version: Option<u64>, response: FollowUsersResponse, asked: MonotonicTime) {
+    /// Processes the response to a request that was sent with `version`.
+    pub(super) fn on_response(&self, version: Option<u64>, response: FollowUsersResponse) {
         let mut state = self.state.write();
         if version.is_some() && self.known().is_none() {
             // The request was sent before the rights were forgotten.
@@ -168,8 +156,8 @@ impl Auth {
         }
         let is_next = response.whole || (self.known() == version && version.is_some());
         // Rights that were forgotten are replaced whatever their version.
-        let replaces = if self.known().is_none() { Some(state.store.version()) } else { version };
-        if is_next && let Err(why) = state.take(replaces, response.whole, &response.rows) {
+        let replaces = if self.known().is_none() { Some(state.version()) } else { version };
+        if is_next && let Err(why) = take_rows(&mut state, replaces, response.whole, &response.rows) {
             // The last known state is kept, and the sequencer refuses what it authorises.
             self.load_failure.record(format_args!("{why}; is this server older than the placement members?"));
             return;
@@ -177,10 +165,7 @@ impl Auth {
         if is_next {
             self.load_failure.clear();
         }
-        if state.store.version() >= response.version && response.decide_ms > 0 {
-            state.until = state.until.map(|_| asked.plus(Duration::from_millis(response.decide_ms.into())));
-        }
-        let (version, gate) = (state.store.version(), if state.store.is_enabled() { ON } else { OFF });
+        let (version, gate) = (state.version(), if state.is_enabled() { ON } else { OFF });
         let is_switched = self.gate.swap(gate, Ordering::AcqRel) != gate;
         let is_news = self.version.swap(version, Ordering::AcqRel) != version || is_switched;
         drop(state);
@@ -197,6 +182,7 @@ pub(crate) async fn request_users(
     request: FollowUsersRequest,
     deadline: Instant,
 ) -> Result<FollowUsersResponse, ClientError> {
+    // `Gate::Since0_8`: without `reads_pages`, a leader of 0.7.0 sends any number of rows in one response.
     let response = placement.follow_users(FollowUsersRequest { reads_pages: true, ..request }, deadline).await?;
     if !response.needs_pages {
         return Ok(response);
@@ -205,27 +191,25 @@ pub(crate) async fn request_users(
     loop {
         let page = placement.read_users(reader.request(), Instant::now() + plus_elections(PAGE_TIMEOUT)).await?;
         if let Some(all) = reader.on_page(page) {
-            return Ok(FollowUsersResponse { decide_ms: response.decide_ms, ..all });
+            return Ok(all);
         }
     }
 }
 
-impl AuthCache {
-    /// Takes what placement has answered to a request with the version `asked`.
-    fn take(&mut self, asked: Option<u64>, whole: bool, rows: &[UserRow]) -> Result<(), AuthRowError> {
-        if !whole {
-            return rows.iter().try_for_each(|row| take(&mut self.store, row));
-        }
-        let mut auth_store = AuthStore::default();
-        rows.iter().try_for_each(|row| take(&mut auth_store, row))?;
-        // The response may be older than what is known by now. But placement's leader only knows less than the request said if it has
-        // continued from an older copy, by `--force-new-cluster`. Then what it knows applies.
-        let known = self.store.version();
-        if auth_store.version() >= known || asked == Some(known) {
-            self.store = auth_store;
-        }
-        Ok(())
+/// Applies to `state` what placement has answered to a request with the version `asked`.
+fn take_rows(state: &mut AuthStore, asked: Option<u64>, whole: bool, rows: &[UserRow]) -> Result<(), AuthRowError> {
+    if !whole {
+        return rows.iter().try_for_each(|row| take(state, row));
     }
+    let mut auth_store = AuthStore::default();
+    rows.iter().try_for_each(|row| take(&mut auth_store, row))?;
+    // The response may be older than what is known by now. But placement's leader only knows less than the request said if it has
+    // continued from an older copy, by `--force-new-cluster`. Then what it knows applies.
+    let known = state.version();
+    if auth_store.version() >= known || asked == Some(known) {
+        *state = auth_store;
+    }
+    Ok(())
 }
 
 fn take(auth_store: &mut AuthStore, row: &UserRow) -> Result<(), AuthRowError> {

@@ -1,7 +1,5 @@
 //! Tests a proxy that receives its users directly from the test.
 
-use std::cell::Cell;
-use std::rc::Rc;
 use std::sync::Barrier;
 
 use braid_control::pb::user_change::Change;
@@ -12,7 +10,6 @@ use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest, WatchCreateRequest, WatchRequest,
 };
-use braid_world::world::{self, SimulatedEnv};
 
 use super::watch_authorizer::WatchAuthorizer;
 use super::*;
@@ -40,14 +37,8 @@ fn book() -> AuthStore {
     auth_store
 }
 
-fn whole(auth_store: &AuthStore, decide_ms: u32) -> FollowUsersResponse {
-    FollowUsersResponse {
-        version: auth_store.version(),
-        rows: auth_store.rows(),
-        whole: true,
-        decide_ms,
-        ..Default::default()
-    }
+fn whole(auth_store: &AuthStore) -> FollowUsersResponse {
+    FollowUsersResponse { version: auth_store.version(), rows: auth_store.rows(), whole: true, ..Default::default() }
 }
 
 async fn caller(auth: &Arc<Auth>, token: Option<&str>, rights: RightsAge) -> Result<Caller, Status> {
@@ -55,62 +46,27 @@ async fn caller(auth: &Arc<Auth>, token: Option<&str>, rights: RightsAge) -> Res
     auth.caller(&credentials, rights, Timeouts::within(Duration::from_secs(2))).await
 }
 
-/// A machine that can be suspended. Then only its own clock continues, not that of its tasks.
-struct Machine {
-    begun: Instant,
-    suspended: Cell<Duration>,
-}
-
-impl SimulatedEnv for Machine {
-    fn clock(&self) -> u64 {
-        (self.begun.elapsed() + self.suspended.get()).as_nanos() as u64
-    }
-
-    fn random_u64(&self) -> u64 {
-        7
-    }
-}
-
-/// `Gate::Since0_7`
 #[tokio::test(start_paused = true)]
-async fn permissions_expire_only_beside_the_previous_release() {
-    let machine = Rc::new(Machine { begun: Instant::now(), suspended: Cell::default() });
-    world::simulate(Some(machine.clone()));
+async fn permissions_apply_once_placement_has_answered_and_do_not_expire() {
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
     assert!(caller(&auth, None, RightsAge::Known).await.is_err(), "it may be on or off");
-    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     let token = auth.issue("ann", auth_store.revision()).expect("signed");
-    assert!(caller(&auth, Some(&token), RightsAge::Checked).await.is_ok());
-    tokio::time::advance(Duration::from_millis(3_001)).await;
-    let refused = caller(&auth, Some(&token), RightsAge::Checked).await.err().expect("it may have changed");
-    assert_eq!(refused.message(), error::TIMEOUT.message);
-    assert!(caller(&auth, Some(&token), RightsAge::Known).await.is_ok(), "serializable reads go on");
-    let waits = caller(&auth, Some(&token), RightsAge::Checked);
-    let heard = async {
-        let nothing = FollowUsersResponse { version: auth_store.version(), decide_ms: 3_000, ..Default::default() };
-        auth.on_response(Some(auth_store.version()), nothing, MonotonicTime::monotonic());
-    };
-    assert!(tokio::join!(waits, heard).0.is_ok(), "who waited goes on");
-    machine.suspended.set(Duration::from_secs(3));
-    assert!(caller(&auth, Some(&token), RightsAge::Checked).await.is_err(), "it may have changed meanwhile");
-    auth.stop_expiring();
-    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
-    machine.suspended.set(Duration::from_secs(60));
+    tokio::time::advance(Duration::from_secs(60)).await;
     assert!(caller(&auth, Some(&token), RightsAge::Checked).await.is_ok(), "the sequencer checks them");
-    world::simulate(None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_login_without_a_leader_is_for_administrators_and_for_the_state_of_the_cluster() {
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
     assert_eq!(auth.wait_until_loaded().await.expect_err("it knows nobody").message(), USERS_UNKNOWN);
-    auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     auth.wait_until_loaded().await.expect("it knows the users");
     let refused = auth.issue_limited("ann", auth_store.revision()).expect_err("she is no administrator");
     assert_eq!(refused.message(), error::NO_LEADER.message);
     let token = auth.issue_limited("root", auth_store.revision()).expect("signed");
     assert_eq!(caller(&auth, Some(&token), RightsAge::Any).await.expect("known").name(), Some("root"));
-    auth.on_response(None, whole(&auth_store, 600_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     for rights in [RightsAge::Known, RightsAge::Checked] {
         let refused = caller(&auth, Some(&token), rights).await.err().expect("it is limited, also with a leader");
         assert_eq!(refused.message(), error::INVALID_AUTH_TOKEN.message);
@@ -135,7 +91,7 @@ fn nobody_passes_while_a_proxy_learns_that_authentication_is_on() {
                 }
             });
             begin.wait();
-            auth.on_response(None, whole(&auth_store, 60_000), MonotonicTime::monotonic());
+            auth.on_response(None, whole(&auth_store));
             asking.join().expect("it is answered")
         });
         assert!(!passed, "nobody has given a name");
@@ -147,10 +103,10 @@ async fn what_placement_has_forgotten_no_longer_applies() {
     let (auth, old) = (Auth::new(&AuthConfig::default()), book());
     let mut new = old.clone();
     new.apply(Change::AddRole(AuthRoleAddRequest { name: "lost".into() })).expect("done");
-    auth.on_response(None, whole(&new, 3_000), MonotonicTime::monotonic());
-    auth.on_response(Some(old.version()), whole(&old, 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&new));
+    auth.on_response(Some(old.version()), whole(&old));
     assert_eq!(auth.read(AuthStore::version), new.version(), "that was a late response");
-    auth.on_response(Some(new.version()), whole(&old, 3_000), MonotonicTime::monotonic());
+    auth.on_response(Some(new.version()), whole(&old));
     assert_eq!(auth.read(AuthStore::version), old.version(), "placement has continued from an older copy");
     assert!(auth.read(|auth_store| auth_store.permissions("lost").is_err()));
 }
@@ -158,7 +114,7 @@ async fn what_placement_has_forgotten_no_longer_applies() {
 #[tokio::test]
 async fn read_is_rechecked_after_permission_change() {
     let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     let token = auth.issue("ann", auth_store.revision()).expect("signed");
     let ann = caller(&auth, Some(&token), RightsAge::Checked).await.expect("known");
     let read = |key: &'static str| move || Ok(RequiredPermissions::read(&key.into(), &"".into()));
@@ -177,22 +133,22 @@ async fn read_is_rechecked_after_permission_change() {
         rows: rows(auth_store),
         ..Default::default()
     };
-    auth.on_response(Some(version), news(&auth_store), MonotonicTime::monotonic());
+    auth.on_response(Some(version), news(&auth_store));
     assert!(asked.recheck().is_ok(), "that was about somebody else");
     auth_store
         .apply(Change::DeleteRole(braid_proto::etcd::etcdserverpb::AuthRoleDeleteRequest { role: "as".into() }))
         .expect("done");
-    auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     assert_eq!(asked.recheck().expect_err("taken away").message(), error::PERMISSION_DENIED.message);
     auth_store.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     assert!(auth.is_off() && caller(&auth, None, RightsAge::Checked).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_placement_nobody_passes_on_the_newest_permissions() {
     let auth = Auth::new(&AuthConfig::default());
-    auth.on_response(None, whole(&AuthStore::default(), 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&AuthStore::default()));
     assert!(auth.is_off() && caller(&auth, None, RightsAge::Checked).await.is_ok());
     let refused = caller(&auth, None, RightsAge::Newest).await.err().expect("authentication may be on by now");
     assert_eq!(refused.message(), error::TIMEOUT.message);
@@ -201,10 +157,10 @@ async fn without_placement_nobody_passes_on_the_newest_permissions() {
 #[tokio::test(start_paused = true)]
 async fn events_wait_until_the_proxy_has_the_permissions_that_their_store_knows() {
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&AuthStore::default(), 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&AuthStore::default()));
     let mut waiting = Box::pin(auth.wait_for_version(auth_store.version()));
     assert!(tokio::time::timeout(Duration::from_secs(3_600), &mut waiting).await.is_err());
-    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     assert!(tokio::time::timeout(Duration::from_secs(1), waiting).await.is_ok());
 }
 
@@ -214,9 +170,9 @@ fn the_version_that_enables_authentication_authorizes_nobody_without_a_login() {
     let auth_store = book();
     for _ in 0..300 {
         let auth = Auth::new(&AuthConfig::default());
-        auth.on_response(None, whole(&AuthStore::default(), 0), MonotonicTime::monotonic());
+        auth.on_response(None, whole(&AuthStore::default()));
         std::thread::scope(|threads| {
-            threads.spawn(|| auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic()));
+            threads.spawn(|| auth.on_response(None, whole(&auth_store)));
             while auth.version() < auth_store.version() {
                 std::hint::spin_loop();
             }
@@ -228,7 +184,7 @@ fn the_version_that_enables_authentication_authorizes_nobody_without_a_login() {
 #[tokio::test]
 async fn callers_are_known_by_token_or_else_by_certificate() {
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     let token = auth.issue("root", auth_store.revision()).expect("signed");
     let (mut metadata, ann) = (MetadataMap::new(), CommonName("ann".into()));
     let name =
@@ -245,7 +201,7 @@ async fn callers_are_known_by_token_or_else_by_certificate() {
 async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_enabled() {
     let (auth, mut auth_store) = (Auth::new(&AuthConfig::default()), book());
     auth_store.apply(Change::Disable(AuthDisableRequest {})).expect("done");
-    auth.on_response(None, whole(&auth_store, 0), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     let viewer = WatchAuthorizer::new(Arc::clone(&auth), UserCredentials { token: None, common_name: None });
     let limits = SessionLimits { responses_max: 8, bytes_max: 10_000, fragment_bytes: 600 };
     let mut session = WatchSession::new(limits, Arc::new(AtomicU64::new(1))).for_viewer(Some(Arc::new(viewer)));
@@ -265,7 +221,7 @@ async fn a_watch_ends_even_if_its_stream_looks_while_authentication_is_being_ena
 #[tokio::test(start_paused = true)]
 async fn auth_rejects_all_while_users_are_unknown_after_recovery() {
     let (auth, auth_store) = (Auth::new(&AuthConfig::default()), book());
-    auth.on_response(None, whole(&auth_store, 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&auth_store));
     let viewer = WatchAuthorizer::new(Arc::clone(&auth), UserCredentials::default());
     // A token of the next key makes its request wait, after the users were found to be known.
     let mut renewed = auth_store.clone();
@@ -278,15 +234,15 @@ async fn auth_rejects_all_while_users_are_unknown_after_recovery() {
     auth.heard.send_replace(());
     assert!(futures::poll!(&mut waiting).is_pending());
     assert!(viewer.may_begin(&braid_proto::key::all_leases()).is_err_and(|why| why.contains("auth store is old")));
-    auth.on_response(None, whole(&renewed, 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&renewed));
     assert_eq!(waiting.await.expect("known").name(), Some("ann"));
 }
 
 #[test]
 fn a_late_response_does_not_bring_forgotten_rights_back() {
     let auth = Auth::new(&AuthConfig::default());
-    auth.on_response(None, whole(&AuthStore::default(), 3_000), MonotonicTime::monotonic());
+    auth.on_response(None, whole(&AuthStore::default()));
     auth.forget();
-    auth.on_response(Some(0), FollowUsersResponse::default(), MonotonicTime::monotonic());
+    auth.on_response(Some(0), FollowUsersResponse::default());
     assert!(!auth.is_off());
 }

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use braid_control::command_version::outdated_request;
 use braid_control::pb::archival_server::Archival;
 use braid_control::pb::destination_hold_request::Change;
 use braid_control::pb::{
@@ -59,11 +58,7 @@ impl Archival for ArchivalService {
         request: Request<KeepHistoryRequest>,
     ) -> Result<Response<Self::KeepHistoryStream>, Status> {
         self.context.require_root(&request).await?;
-        let KeepHistoryRequest { revision, resumable, release, all_cuts } = request.into_inner();
-        // `Gate::Since0_7`. To ignore these would silently drop a hold.
-        if resumable || release {
-            return Err(outdated_request());
-        }
+        let KeepHistoryRequest { revision, all_cuts } = request.into_inner();
         must_be_whole(&self.context).await?;
         let context = Arc::clone(&self.context);
         let bound = read_revision::take(&context.sequencer, timeouts()).await?;
@@ -98,11 +93,7 @@ impl Archival for ArchivalService {
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
         self.context.require_root(&request).await?;
-        let ReadVersionsRequest { revision, start, end, ordered, block_compacted } = request.into_inner();
-        // `Gate::Since0_7`.
-        if !ordered {
-            return Err(outdated_request());
-        }
+        let ReadVersionsRequest { revision, start, end, block_compacted, .. } = request.into_inner();
         must_be_whole(&self.context).await?;
         if start.is_empty() {
             self.context.heartbeater.begin_backup(revision);
@@ -117,7 +108,7 @@ impl Archival for ArchivalService {
             // Ends when the receiver is dropped.
             let passing = async move {
                 while let Some(VersionsResponse { versions, block, .. }) = read.recv().await {
-                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None, ordered, block })).await.is_err() {
+                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None, block })).await.is_err() {
                         return;
                     }
                 }
@@ -130,12 +121,8 @@ impl Archival for ArchivalService {
             let (floor, ()) = tokio::join!(reading, passing);
             let floor =
                 floor.and_then(|floor| if floor > revision { Err(overtaken(revision, floor)) } else { Ok(floor) });
-            let last = floor.map(|floor| ReadVersionsResponse {
-                versions: Vec::new(),
-                floor: Some(floor),
-                ordered,
-                block: None,
-            });
+            let last =
+                floor.map(|floor| ReadVersionsResponse { versions: Vec::new(), floor: Some(floor), block: None });
             _ = responses.send(last).await;
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))

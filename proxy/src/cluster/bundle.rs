@@ -37,12 +37,8 @@ impl BundleService {
     }
 
     async fn require_root(&self, request: &Request<DescribeRequest>, timeouts: Timeouts) -> Result<(), Status> {
-        let (auth, DescribeRequest { user, password, .. }) = (&self.context.auth, request.get_ref());
+        let auth = &self.context.auth;
         auth.wait_until_loaded().await?;
-        // `Gate::Since0_7`: the command of 0.6.0 sends a password instead of a token.
-        if !user.is_empty() && !auth.is_off() {
-            return auth.caller_by_password(user, password.clone()).await?.require_root();
-        }
         // Without a leader, a login yields only a limited token. That age also admits everyone while the users are unknown.
         let caller = self.context.caller(request, RightsAge::Any, timeouts).await?;
         if caller.is_anybody() && !auth.is_off() {

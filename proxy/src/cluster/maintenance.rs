@@ -116,7 +116,7 @@ impl Maintenance for MaintenanceService {
         errors.extend(alarms::raised(&status, self.context.config.member_id).iter().map(alarms::text));
         let (bytes, capacity) = match (status.data, &self.context.config.database) {
             (Some(data), _) => (data.used_bytes, data.capacity_bytes),
-            // Placement does not know the room yet, or its leader runs 0.6.0 (`Gate::Since0_7`).
+            // Placement does not know the room yet.
             (None, Some(read_database)) => {
                 let database = read_database();
                 (database.bytes, database.capacity_bytes)

@@ -19,7 +19,6 @@ use braid_control::pb::{
     ListRestoredResponse, LoadRestoreRequest, MetadataContent, ReadRestoredRequest, RestoreCheckpoint, RestoreDone,
     RestoreEnd, RestorePart, RestoreProgress, RestoredLease, Standby, StandbyReport,
 };
-use braid_proto::cluster_version::Gate;
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::frozen_text::WATCHED;
 use braid_proto::key::KeyRange;
@@ -66,8 +65,7 @@ pub async fn begin(
             begun_revision,
             standby: standby.map(|Standby { source_cluster, .. }| Standby { source_cluster, ..Standby::default() }),
             is_migration,
-            // Gate::Since0_7: a server of 0.6.0 would ignore it.
-            secret_digest: Some(secret.0.clone()).filter(|_| has_risen(context)).unwrap_or_default(),
+            secret_digest: secret.0.clone(),
             ..RestoreCheckpoint::default()
         };
         if dry_run {
@@ -96,12 +94,6 @@ fn check_begin(context: &ProxyContext, secret: &SecretDigest, request: &BeginRes
     if request.is_migration && secret.0.is_empty() {
         return Err(Status::invalid_argument("braid: a migration needs a secret"));
     }
-    if request.is_migration && !has_risen(context) {
-        return Err(Status::failed_precondition(
-            "braid: servers of the previous release would give this cluster's data to anyone: upgrade all of them, and run braid \
-             admin upgrade finalize",
-        ));
-    }
     if request.standby.is_some_and(|standby| standby.source_cluster == context.config.cluster_id.0) {
         return Err(Status::failed_precondition(
             "braid: these are this cluster's own backups, and it cannot be its own standby: specify the standby's --endpoints",
@@ -110,16 +102,10 @@ fn check_begin(context: &ProxyContext, secret: &SecretDigest, request: &BeginRes
     Ok(())
 }
 
-fn has_risen(context: &ProxyContext) -> bool {
-    context.heartbeater.cluster_version().allows(Gate::Since0_7)
-}
-
 /// Waits until no proxy serves clients any more, before the first key is loaded.
 async fn shut_out_clients(context: &ProxyContext) -> Result<(), Status> {
     // A proxy that is cut off from placement does not hear that the cluster is closed, but its requests fail once its users are outdated.
-    if has_risen(context) {
-        users::void_tokens(context, 0).await?;
-    }
+    users::void_tokens(context, 0).await?;
     if context.heartbeater.fresh_or_last_status().await.members.len() > 1 {
         sleep(CLOSING).await;
     }
@@ -143,8 +129,9 @@ fn shown_to(
 pub async fn get(context: &ProxyContext, secret: &SecretDigest, is_root: bool) -> Result<GetRestoreResponse, Status> {
     let CheckpointRestoreResponse { checkpoint, is_unfinished, .. } = ask_placement(context, None).await?;
     let checkpoint = checkpoint.map(|checkpoint| shown_to(context, checkpoint, secret, is_root));
-    let (cluster_id, stores_metadata) = (context.config.cluster_id.0, has_risen(context));
-    Ok(GetRestoreResponse { checkpoint, is_unfinished, cluster_id, stores_metadata })
+    let cluster_id = context.config.cluster_id.0;
+    // `Gate::Since0_8`: only commands of 0.7.0 read `stores_metadata`.
+    Ok(GetRestoreResponse { checkpoint, is_unfinished, cluster_id, stores_metadata: true })
 }
 
 pub async fn load(
@@ -160,7 +147,7 @@ pub async fn load(
     }
     let (source, metadata, secret_digest) = (request.source, request.metadata, secret.0.clone());
     // In a call of its own, so that no progress is recorded while the ports are open. A later command would not load that part again.
-    if request.root.is_some() && !secret_digest.is_empty() && has_risen(context) {
+    if request.root.is_some() && !secret_digest.is_empty() {
         let caller =
             RestoreCheckpoint { source: source.clone(), secret_digest: secret_digest.clone(), ..Default::default() };
         let change = Some(Change::Advance(caller));

@@ -12,7 +12,6 @@ use braid_auth::{AuthStore, ROOT};
 use braid_control::loss;
 use braid_control::pb::user_change::Change;
 use braid_control::pb::{ChangeUsersRequest, UserChange};
-use braid_proto::cluster_version::Gate;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest,
@@ -63,10 +62,6 @@ pub async fn restore(context: &ProxyContext, source: &[UserChange]) -> Result<()
 /// Makes all earlier tokens void, and continues above `source_revision`, the source's auth revision. Otherwise a JWT that the source has
 /// revoked would be valid here, and a new password would not revoke it.
 pub async fn void_tokens(context: &ProxyContext, source_revision: u64) -> Result<(), Status> {
-    if !context.heartbeater.cluster_version().allows(Gate::Since0_7) {
-        tracing::warn!("the source's JWTs stay valid, because the upgrade is not finalized; rotate the signing key");
-        return Ok(());
-    }
     let revision = loss::next_auth_revision(source_revision, world::unix_ms());
     until_known(true, |_| apply(context, Change::VoidTokens(revision))).await
 }

@@ -684,18 +684,11 @@ async fn an_alarm_that_this_server_has_not_heard_of_can_be_disarmed() {
 }
 
 #[tokio::test]
-async fn an_unfinished_restore_forbids_changes_and_cannot_be_listed_or_disarmed() {
+async fn an_unfinished_restore_forbids_changes_and_is_not_listed_as_an_alarm() {
     let cluster = Cluster::local(&[]).await;
-    let restore = braid_control::alarm::OLD_RESTORE_ALARM;
-    cluster.placement.word.lock().alarms = vec![restore];
+    cluster.placement.word.lock().closed_by = Some(pb::ClosedBy { restore: true, ..Default::default() });
     let mut maintenance = MaintenanceClient::new(cluster.channel().await);
     assert!(maintenance.alarm(AlarmRequest::default()).await.expect("served").into_inner().alarms.is_empty());
-    let action = alarm_request::AlarmAction::Deactivate.into();
-    maintenance
-        .alarm(AlarmRequest { action, member_id: restore.member_id, alarm: restore.kind })
-        .await
-        .expect("served");
-    assert_eq!(cluster.placement.word.lock().alarms, [restore]);
     let status = cluster.client().await.put("k", "1").await.expect_err("the cluster is closed");
     assert!(status.message().contains("a backup is being restored"), "{status}");
 }

@@ -51,7 +51,7 @@ async fn run(
         tokio::select! {
             order = orders.next() => match order.and_then(Result::ok).map(|order| order.order) {
                 Some(Some(watch_order::Order::Follow(follow))) => {
-                    let joined = Joined { id: follow.id, term: 1, frontier: follow.after, answers_nudges: false };
+                    let joined = Joined { id: follow.id, term: 1, frontier: follow.after };
                     news.push(feed_message::News::Joined(joined));
                     follows.push(follow);
                 }

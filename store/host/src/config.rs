@@ -25,7 +25,6 @@ pub const THREADS_MAX: usize = 16;
 /// Length of one raft tick. Heartbeats and elections are counted in ticks.
 pub const TICK: Duration = Duration::from_millis(100);
 /// How long a host promises to support another one after it has received the request: two ticks less than the shortest election timeout.
-/// Until `Gate::Since0_7`, leaders of 0.6.0 rely on this exact value.
 pub const SUPPORT: Duration = Duration::from_millis(800);
 /// How often support is asked for. Three requests fit into one support period, so one lost message costs nothing.
 pub const SUPPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -182,13 +181,6 @@ impl HostTiming {
     pub fn election(&self) -> Duration {
         self.tick * self.election_ticks as u32
     }
-
-    /// How long a peer stays passive where a promise made elsewhere or before a restart may still hold: after a process start (no votes, no
-    /// campaign) and after a split (no campaign). Longer than any promise, by a quarter for clocks. It does not depend on the election
-    /// timeout, because the promise may have been made by a server with another one. Only leaders of 0.6.0 rely on it (`Gate::Since0_7`).
-    pub fn vote_delay(&self) -> Duration {
-        self.support.period * 5 / 4
-    }
 }
 
 /// Number of ticks in which the patrol wakes every sleeping peer once.
@@ -216,8 +208,7 @@ mod tests {
                 (timing.tick, timing.support.period, timing.support.interval),
                 (TICK, SUPPORT, SUPPORT_INTERVAL)
             );
-            assert_eq!(timing.vote_delay(), usual.vote_delay());
-            assert!(timing.vote_delay() > SUPPORT && timing.election() > SUPPORT, "{elections:?}");
+            assert!(timing.election() > SUPPORT, "{elections:?}");
         }
     }
 

@@ -55,8 +55,6 @@ pub(crate) struct HostContext {
     pub ticked: AtomicU64,
     /// Disk space for data that other hosts replicate to this one.
     pub disk_space: Arc<DiskSpace>,
-    /// Before this time, peers from an earlier start neither vote nor campaign.
-    pub no_votes_until: MonotonicTime,
     /// Hosts that share a region with this one.
     pub neighbours: ArcSwap<Vec<u64>>,
     pub helpers: WakingSender<HelperTask>,

@@ -179,7 +179,6 @@ impl Host {
             snapshot_pace: Arc::clone(&snapshot_pace),
             ticked: AtomicU64::new(0),
             disk_space: room,
-            no_votes_until: MonotonicTime::monotonic().plus(timing.vote_delay()),
             neighbours: ArcSwap::default(),
             apply,
             helpers,

@@ -257,16 +257,16 @@ pub(crate) struct NewPeer {
     pub origin: PeerOrigin,
 }
 
-/// How a peer was created. This decides when it may vote and campaign.
+/// How a peer was created. This decides whether it campaigns at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerOrigin {
-    /// It existed before this start of the process, and may have made promises.
+    /// It existed before this start of the process.
     Restarted,
-    /// Created with its region. It can only have made promises as an uninitialised peer.
+    /// Created with its region.
     Created,
     /// Child of a split on the parent's leader: campaigns at once.
     SplitLeader,
-    /// Child of a split elsewhere: waits first (rule S2).
+    /// Child of a split elsewhere: waits for its election timeout.
     SplitFollower,
 }
 

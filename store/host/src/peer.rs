@@ -183,7 +183,8 @@ impl RaftPeer {
         // A new learner has nothing to wait for, because its host only hears of it through these messages.
         let silent_elections = if handle.0.peer.learner { 0 } else { UNINITIALISED_ELECTIONS };
         // A host with a longer election timeout hears of a region as soon as others.
-        let silent_until = now.plus(env.timing.election().min(env.timing.vote_delay()) * silent_elections);
+        let silent_until =
+            now.plus(env.timing.election().min(braid_proto::election_timing::TIMEOUT) * silent_elections);
         Self::build(env, handle, InitState::Uninitialised { silent_until }, log, raft_state, None, guard)
     }
 

@@ -61,7 +61,7 @@ impl RegionData {
         if snapshot.floor() > request.boundary {
             return Err(HashError::Compacted);
         }
-        let is_balanced = events.sum == 0 && events.digest_sum.unwrap_or(0) == 0;
+        let is_balanced = events.sum == 0 && events.digest_sum() == 0;
         let checks = [
             (!is_last || is_balanced || snapshot.floor() > events.after, "its events do not match its keys' versions"),
             (is_indexed, "its lease index lacks keys"),
@@ -121,7 +121,7 @@ impl EventAudit {
             if self.balance.after < position.0 && position.0 <= self.balance.upto {
                 let (crc, digest) = checksums(position, is_delete, version.key);
                 self.balance.sum = self.balance.sum.wrapping_add(crc);
-                self.balance.digest_sum = self.balance.digest_sum.map(|sum| sum.wrapping_add(digest));
+                self.balance.digest_sum = Some(self.balance.digest_sum().wrapping_add(digest));
                 self.added += 1;
             }
         }
@@ -158,7 +158,7 @@ impl EventAudit {
             if keys.contains(key) {
                 let (crc, digest) = checksums((revision, sub), kind == ChangeKind::Deleted, key);
                 balance.sum = balance.sum.wrapping_sub(crc);
-                balance.digest_sum = balance.digest_sum.map(|sum| sum.wrapping_sub(digest));
+                balance.digest_sum = Some(balance.digest_sum().wrapping_sub(digest));
                 subtracted += 1;
             }
             (balance.next_revision, balance.next_sub) =

@@ -207,13 +207,7 @@ impl ProxyFeed {
     /// Queues the message that `subscription` has joined. The feed's follows must be locked, so that no frontier comes in between.
     pub fn push_joined(&self, subscription: &RangeSubscription) {
         subscription.since.store(self.queue.lock().last_frontier.count, Ordering::Relaxed);
-        let joined = Joined {
-            id: subscription.id,
-            term: subscription.term.0,
-            frontier: subscription.after,
-            // `Gate::Since0_7`.
-            answers_nudges: true,
-        };
+        let joined = Joined { id: subscription.id, term: subscription.term.0, frontier: subscription.after };
         self.push_small(feed_message::News::Joined(joined));
     }
 

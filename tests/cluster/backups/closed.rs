@@ -344,9 +344,6 @@ fn standby_loads_a_backup_by_0_6_with_users_only_after_it_has_authentication() {
     assert!(!follower.log_tail(200).contains("loading"), "{}", follower.log_tail(200));
     follower.kill().expect("it can be killed");
 
-    // Below cluster version 0.7, a backup by this release lacks the secret too.
-    fixtures::upgrade(&mut primary, "status");
-    back_up(&primary);
     let (is_promoted, said) = command_outcome(&mut command(&["restore", &dest, "--endpoints", &standby.endpoints[0]]));
     assert!(!is_promoted && said.contains(REFUSAL) && said.contains("into empty data directories"), "{said}");
 

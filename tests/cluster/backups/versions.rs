@@ -6,20 +6,17 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::header::USER_AGENT;
-use braid_control::command_version::{COMMAND_AGENT, is_refusal};
-use braid_control::pb::archival_client::ArchivalClient;
-use braid_control::pb::restoration_client::RestorationClient;
-use braid_control::pb::{KeepHistoryRequest, ReadVersionsRequest, RestorePart};
+use braid_control::command_version::COMMAND_AGENT;
 use braid_loadtest::process::ChildProcess;
 use braid_proto::cluster_version::Release;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService as _;
 use tonic::service::Routes;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Endpoint, Server};
-use tonic::{Code, Status};
 
 use crate::api::etcdctl::Etcdctl;
 use crate::backups::point_in_time::{command, command_outcome, says};
@@ -31,13 +28,9 @@ enum Disguise {
     Nothing,
     /// A command that names its version has version 0.1.
     OldCommand,
-    /// The server lacks these calls.
-    OldServer(&'static [&'static str]),
+    /// The server is too old to compare versions.
+    OldServer,
 }
-
-/// `Gate::Since0_7`: what servers before 0.7 and before 0.6 lack.
-const LACKS_0_6: &[&str] = &["/braid.Version/Check"];
-const LACKS_0_5: &[&str] = &["/braid.Version/Check", "/braid.Admin/QuotaList"];
 
 /// Passes gRPC calls on to a server.
 struct Relay {
@@ -59,7 +52,7 @@ impl Relay {
             let disguise = *current.lock();
             let mut channel = if has_version && disguise == Disguise::OldCommand { old.clone() } else { plain.clone() };
             async move {
-                if matches!(disguise, Disguise::OldServer(lacks) if lacks.contains(&request.uri().path())) {
+                if disguise == Disguise::OldServer && request.uri().path() == "/braid.Version/Check" {
                     return Status::unimplemented("").into_http::<Body>();
                 }
                 std::future::poll_fn(|context| channel.poll_ready(context)).await.expect("it is open");
@@ -95,7 +88,7 @@ fn commands_and_servers_of_distant_releases_change_nothing() {
     let before = listed();
     let restore_prefix = ["restore", &dest, "--prefix", "a", "--yes"];
     let too_old = format!("this command has version {}, and needs at least {}", Release::CURRENT, Release::PREVIOUS);
-    for (disguise, error) in [(Disguise::OldCommand, both_versions()), (Disguise::OldServer(LACKS_0_5), too_old)] {
+    for (disguise, error) in [(Disguise::OldCommand, both_versions()), (Disguise::OldServer, too_old)] {
         relay.set(disguise);
         for args in [&["backup", "create", &dest][..], &["restore", &dest], &restore_prefix, &["admin", "usage"]] {
             let (done, said) = run(args);
@@ -107,7 +100,7 @@ fn commands_and_servers_of_distant_releases_change_nothing() {
     assert!(!done && said.contains(&both_versions()), "{said}");
     assert_eq!((server.lines(&["get", "a", "--print-value-only"]), listed()), (vec!["later".to_owned()], before));
 
-    relay.set(Disguise::OldServer(LACKS_0_6));
+    relay.set(Disguise::Nothing);
     let (done, said) = run(&restore_prefix);
     assert!(done, "{said}");
     assert_eq!(server.lines(&["get", "a", "--print-value-only"]), ["saved"]);
@@ -138,26 +131,5 @@ fn following_commands_exit_when_their_servers_are_upgraded_too_far() {
         let status = wait_for("the command to exit", || command.exit_status().expect("it can be asked"));
         let said = command.log_tail(5);
         assert!(!status.success() && said.contains(&both_versions()), "{status}: {said}");
-    }
-}
-
-/// `Gate::Since0_7`. Those commands name no version, and `braid migrate` of 0.6.0 tells braid from etcd by the error of `Restore`.
-#[test]
-fn requests_that_only_commands_before_0_6_send_are_refused() {
-    let cluster = TestCluster::dev(&[]);
-    let refusals = Runtime::new().expect("a runtime").block_on(async {
-        let channel = Endpoint::from_shared(cluster.endpoints[0].clone()).expect("a URL").connect_lazy();
-        let (mut archival, mut restoration) = (ArchivalClient::new(channel.clone()), RestorationClient::new(channel));
-        [
-            restoration.restore(futures::stream::empty::<RestorePart>()).await.err(),
-            archival.keep_history(KeepHistoryRequest { resumable: true, ..Default::default() }).await.err(),
-            archival.keep_history(KeepHistoryRequest { release: true, ..Default::default() }).await.err(),
-            archival.read_versions(ReadVersionsRequest { revision: 1, ..Default::default() }).await.err(),
-        ]
-    });
-    for refusal in refusals {
-        let refusal = refusal.expect("it is refused");
-        assert!(is_refusal(&refusal) && refusal.code() == Code::FailedPrecondition, "{refusal}");
-        assert!(refusal.message().contains("version 0.5 or older"), "{refusal}");
     }
 }

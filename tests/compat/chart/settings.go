@@ -14,8 +14,7 @@ func (h *helm) configuresAllPods() error {
 	for values, count := range map[string]int{
 		"backup.to=s3://b/braid,backup.follow=true": 5,
 		"standby.from=s3://b/braid,shape=parts":     6,
-		// What `--reuse-values` keeps of the previous release.
-		"backup.to=s3://b/braid,ipv6=false,jobs=null,networkPolicy=null": 4,
+		"backup.to=s3://b/braid":                    4,
 	} {
 		manifest, err := h.run("template", "x", h.chart, "--set", pods, "--set", values)
 		if err != nil {

@@ -110,8 +110,6 @@ recorded! {
     pb::BeginRestoreRequest => |it, record| record.display("dry_run", it.dry_run);
     Streaming<pb::FinishRestoreRequest>;
     pb::RestoreEnd => |it, record| record.display("revision", it.revision);
-    Streaming<pb::RestorePart>;
-    Streaming<pb::RestoreStep>;
 
     pb::StoreSetRequest => |it, record| {
         record.display("store", it.store_id).text("labels", pairs(&it.labels));

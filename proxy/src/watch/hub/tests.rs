@@ -101,7 +101,7 @@ impl FakeStore {
                     _ = link.feeds.send(news(left(follow.id, leader)));
                     return;
                 }
-                let joined = Joined { id: follow.id, term: 1, frontier: follow.after, answers_nudges: false };
+                let joined = Joined { id: follow.id, term: 1, frontier: follow.after };
                 _ = link.feeds.send(news(feed_message::News::Joined(joined)));
                 for (revision, region, key) in &truth.log {
                     if *region == follow.region_id && *revision > follow.after {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use braid_command::client::{AuthDeniedError, ClientUser, CommandClient, EndpointSession, reason};
+use braid_control::command_version;
 use braid_control::pb::admin_client::AdminClient;
 use braid_control::pb::inspect_client::InspectClient;
 use braid_control::pb::{CancelRemovalRequest, RegionCheckRequest, RegionCheckResponse};
@@ -46,12 +47,6 @@ pub struct AdminSession {
     /// The last order that was carried out. If a query fails after that, the error must not look as if nothing had been done.
     done: Option<String>,
 }
-
-/// An endpoint, or the placement leader behind it, does not know the call. `Gate::Since0_7`: only `upgrade` and dry runs tell this
-/// from other errors.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct UnsupportedError(String);
 
 /// Why an endpoint has not answered a query.
 enum QueryError<A> {
@@ -203,10 +198,8 @@ impl AdminSession {
         if let Some(only) = why.iter().rposition(|error| why.len() == 1 || error.is::<AuthDeniedError>()) {
             return Err(why.remove(only));
         }
-        let is_unsupported = why.iter().any(|error| error.is::<UnsupportedError>());
         let why: Vec<String> = why.iter().map(|error| format!("{error:#}")).collect();
-        let text = format!("all endpoints failed: {}", why.join("; "));
-        Err(if is_unsupported { UnsupportedError(text).into() } else { anyhow!(text) })
+        bail!("all endpoints failed: {}", why.join("; "))
     }
 
     fn explain(&self, url: &Url, status: &Status) -> anyhow::Error {
@@ -214,7 +207,6 @@ impl AdminSession {
             Code::DeadlineExceeded | Code::Cancelled => {
                 anyhow!("{url} did not respond within {} s; see --command-timeout", self.timeout.as_secs())
             }
-            Code::Unimplemented => UnsupportedError(self.client.explain(url, status).to_string()).into(),
             _ if status.source().is_some() && error_text::of_call(status).is_none() => {
                 anyhow!("{url}: {}; set --endpoints to the client address of a running cluster", reason(status))
             }
@@ -231,11 +223,11 @@ pub fn open_client(connect_args: &AdminConnectArgs, user: ClientUser) -> Result<
     })
 }
 
-/// Sends a query. `Gate::Since0_7`: a leader that states no release may be too old for this command.
+/// Sends a query. A server that states no release may be too old to refuse this command, so its version is checked.
 async fn ask<Q: AdminRpc>(session: EndpointSession, question: Q) -> Result<Q::Answer, QueryError<Q::Answer>> {
     let answer = send(&session, question).await?;
     if Q::header(&answer).is_some_and(|header| header.release == 0) {
-        braid_command::server_version::check_unversioned(&session).await?;
+        command_version::check(session.channel.clone()).await?;
     }
     Ok(answer)
 }

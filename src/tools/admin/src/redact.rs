@@ -40,15 +40,6 @@ fn without_literals(text: &str) -> String {
     format!("{before}{HIDDEN}{after}")
 }
 
-/// A page of metrics without the prefixes of quotas, which are their only label.
-pub fn metrics(page: &str) -> String {
-    let hide = |line: &str| {
-        let (name, rest) = line.split_once("{prefix=").filter(|_| line.starts_with("braid_quota_"))?;
-        Some(format!("{name}{{prefix=\"{HIDDEN}\"}}{}", rest.rsplit_once('}')?.1))
-    };
-    page.split_inclusive('\n').map(|line| hide(line).unwrap_or_else(|| line.to_owned())).collect()
-}
-
 /// `text` without `secret`, except within longer words: a token may be a single letter.
 pub fn secret(text: &str, secret: &str) -> String {
     let (mut kept, mut from) = (String::new(), 0);
@@ -88,12 +79,6 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn metrics_lose_only_the_prefixes_of_quotas() {
-        let page = |prefix: &str| format!("a{{by=\"b\"}} 1\nbraid_quota_used_bytes{{prefix=\"{prefix}\"}} 7\n");
-        assert_eq!(metrics(&page("/{z} q/")), page(HIDDEN));
     }
 
     #[test]

@@ -1,20 +1,18 @@
 //! `braid admin upgrade`: shows, holds and raises the cluster version. Placement decides when a rise is safe.
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use braid_command::confirm::confirm_or_warn;
 use braid_control::pb::{
     ProcessRelease, UpgradeFinalizeRequest, UpgradeHoldRequest, UpgradeStatus, UpgradeStatusRequest,
 };
-use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::StoreId;
 use serde::Serialize;
 
 use crate::args::types::OutputFormat;
 use crate::args::upgrade::UpgradeCommand;
-use crate::connection::{AdminSession, UnsupportedError};
+use crate::connection::AdminSession;
 use crate::follow::{TaskState, follow};
 use crate::output::{CommandOutput, print};
-use crate::store::list::{self, StoreList};
 use crate::table::{TextTable, plain, span};
 
 /// The state in which the rise has begun, and cannot be undone.
@@ -26,8 +24,7 @@ pub struct UpgradeView {
     cluster_version: String,
     pending_version: Option<String>,
     state: String,
-    /// `None`: a process of 0.6 has answered, which cannot tell (`Gate::Since0_7`).
-    held: Option<bool>,
+    held: bool,
     rises_in_seconds: Option<u64>,
     processes: Vec<ProcessReleaseView>,
     summary: String,
@@ -56,7 +53,6 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: U
         UpgradeCommand::Status => before,
         UpgradeCommand::Hold => {
             let what = "hold the cluster version";
-            before.require_support(what)?;
             UpgradeView::of(connection.execute(UpgradeHoldRequest {}, what).await?.status)?
         }
         UpgradeCommand::Finalize { yes, timeout } => finalize(connection, output, &before, yes.yes, timeout).await?,
@@ -66,11 +62,7 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: U
 
 /// Asks placement for the status.
 pub async fn status(connection: &mut AdminSession) -> Result<UpgradeView> {
-    match connection.query(UpgradeStatusRequest {}).await {
-        // `Gate::Since0_7`: 0.6 lacks the call.
-        Err(error) if error.is::<UnsupportedError>() => Ok(UpgradeView::of_stores(&list::run(connection).await?)),
-        answer => UpgradeView::of(answer?.status),
-    }
+    UpgradeView::of(connection.query(UpgradeStatusRequest {}).await?.status)
 }
 
 /// Returns once the version has risen.
@@ -82,7 +74,6 @@ async fn finalize(
     timeout: Option<u64>,
 ) -> Result<UpgradeView> {
     let what = "finalize the upgrade";
-    before.require_support(what)?;
     if before.pending_version.is_some() && before.state != FINALIZING {
         let risk = format!("Once the cluster version has risen, no process can return to {}.", before.cluster_version);
         let risk = before.moves.iter().fold(risk, |risk, moves| format!("{risk} Then {moves}."));
@@ -115,58 +106,12 @@ impl UpgradeView {
             cluster_version: status.cluster_version,
             pending_version: non_empty(status.pending_version),
             state: status.state,
-            held: Some(status.is_held),
+            held: status.is_held,
             rises_in_seconds: status.rises_in_seconds,
             processes: status.processes.into_iter().map(ProcessReleaseView::from).collect(),
             summary: status.summary,
             moves: status.moves,
         })
-    }
-
-    /// `Gate::Since0_7`: the status as far as the store list tells it, while the placement leader or the endpoint runs 0.6.
-    fn of_stores(list: &StoreList) -> Self {
-        let processes = list.stores.iter().filter(|store| store.state != "removed").map(|store| {
-            let release = Release::parse(&store.version);
-            let obstacle = match release {
-                _ if !store.is_up() => "is down".to_owned(),
-                Some(release) if release != Release::CURRENT => format!("runs {release}"),
-                _ => String::new(),
-            };
-            ProcessReleaseView::from(ProcessRelease {
-                role: "store".to_owned(),
-                name: store.name.clone(),
-                id: store.id,
-                release: release.map(|release| release.to_string()).unwrap_or_default(),
-                is_up: store.is_up(),
-                obstacle,
-            })
-        });
-        Self {
-            cluster_version: ClusterVersion::INITIAL.to_string(),
-            pending_version: Some(Release::CURRENT.to_string()),
-            state: "waiting".to_owned(),
-            held: None,
-            rises_in_seconds: None,
-            processes: processes.collect(),
-            moves: Vec::new(),
-            summary: format!(
-                "the placement leader or the endpoint runs {}, so only stores are listed; upgrade every process to {}",
-                Release::PREVIOUS,
-                Release::CURRENT
-            ),
-        }
-    }
-
-    /// `Gate::Since0_7`: fails if a process of 0.6 has answered.
-    fn require_support(&self, what: &str) -> Result<()> {
-        if self.held.is_none() {
-            bail!(
-                "cannot {what}: the placement leader or the endpoint runs {}; upgrade it first. The cluster version does not \
-                 rise by itself until a day after the last process is upgraded",
-                Release::PREVIOUS
-            );
-        }
-        Ok(())
     }
 }
 
@@ -199,7 +144,7 @@ impl CommandOutput for UpgradeView {
         if let Some(seconds) = self.rises_in_seconds {
             details.add_field("rises in", span(seconds));
         }
-        if self.held == Some(true) {
+        if self.held {
             details.add_field("held", "until `braid admin upgrade finalize`");
         }
         let mut table = TextTable::new(&["PROCESS", "ROLE", "ID", "RELEASE", "STATE", "OBSTACLE"]);
@@ -224,8 +169,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::store::view::StoreStateView;
-    use crate::store::view::tests::store;
 
     #[test]
     fn the_status_names_each_process_with_its_release_and_obstacle() {
@@ -238,12 +181,12 @@ mod tests {
             obstacle: obstacle.to_owned(),
         };
         let status = UpgradeStatus {
-            cluster_version: "0.6".to_owned(),
-            pending_version: "0.7".to_owned(),
+            cluster_version: "0.7".to_owned(),
+            pending_version: "0.8".to_owned(),
             state: "waiting".to_owned(),
             is_held: true,
             rises_in_seconds: None,
-            processes: vec![process("member", 0xab, "0.7", ""), process("store", 3, "", "is down")],
+            processes: vec![process("member", 0xab, "0.8", ""), process("store", 3, "", "is down")],
             summary: "start n1".to_owned(),
             moves: vec!["replicas move".to_owned()],
         };
@@ -251,7 +194,7 @@ mod tests {
         let lines: Vec<String> =
             view.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
-            "n1 member 00000000000000ab 0.7 up",
+            "n1 member 00000000000000ab 0.8 up",
             "n1 store s3 unknown down is down",
             "start n1",
             "after the rise, replicas move",
@@ -262,23 +205,5 @@ mod tests {
             "role": "store", "name": "n1", "store": 3, "member": null, "release": null, "up": false, "obstacle": "is down",
         });
         assert_eq!(serde_json::to_value(&view).unwrap()["processes"][1], listed);
-    }
-
-    #[test]
-    fn under_a_leader_of_the_previous_release_stores_are_listed_and_changes_are_refused() {
-        let with = |id, state, release: Release| StoreStateView {
-            version: format!("{release}.0+1a2b3c4d5"),
-            ..store(id, state, None)
-        };
-        let stores = vec![
-            with(1, "up", Release::CURRENT),
-            with(2, "up", Release::PREVIOUS),
-            with(3, "down", Release::CURRENT),
-            with(4, "removed", Release::PREVIOUS),
-        ];
-        let view = UpgradeView::of_stores(&StoreList { stores, ..StoreList::default() });
-        let obstacles: Vec<_> = view.processes.iter().map(|process| process.obstacle.as_deref()).collect();
-        assert_eq!(obstacles, [None, Some("runs 0.6"), Some("is down")]);
-        assert!(view.require_support("hold").unwrap_err().to_string().starts_with("cannot hold: "));
     }
 }

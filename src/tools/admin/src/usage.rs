@@ -162,6 +162,7 @@ async fn measure(tally: &mut UsageCounter, client: &CommandClient, connect_args:
     let mut hold =
         archival.keep_history(session.request(KeepHistoryRequest::default())).await.map_err(explain)?.into_inner();
     let held = hold.message().await.map_err(explain)?.context("the server closed the stream; try again")?;
+    // `Gate::Since0_8`: only a server of 0.7.0 reads `ordered`.
     let request = ReadVersionsRequest { revision: held.revision, start, end, ordered: true, block_compacted: None };
     let mut pages = archival.read_versions(session.request(request)).await.map_err(explain)?.into_inner();
     let (bar, mut floor) = (progress::bytes("reading keys", None), None);

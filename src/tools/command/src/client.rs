@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use braid_common::peer_credential::CREDENTIAL_HEADER;
 use braid_control::admin::{DIAGNOSIS_LOGIN, RESTORE_SECRET};
-use braid_control::command_version::is_refusal;
+use braid_control::command_version::{self, is_refusal};
 use braid_proto::cluster_version::Release;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::AuthenticateRequest;
@@ -33,7 +33,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use crate::security::{EndpointDialler, SecurityArgs};
-use crate::server_version;
 
 mod hedge;
 
@@ -389,7 +388,7 @@ impl EndpointState {
     async fn session(&self, user: &ClientUser, is_diagnosis: bool) -> Result<EndpointSession, Status> {
         let session = self.log_in(user, is_diagnosis).await?;
         if self.needs_check.load(Ordering::Relaxed) {
-            server_version::check(&session).await?;
+            command_version::check(session.channel.clone()).await?;
             self.needs_check.store(false, Ordering::Relaxed);
         }
         Ok(session)
@@ -515,7 +514,10 @@ mod tests {
     async fn a_refusal_of_the_version_is_final() {
         let client = open("http://127.0.0.1:1", &SecurityArgs::default(), None);
         let is_version_error = |status| client.must_end(&status).is_some_and(|error| error.is::<VersionError>());
-        assert!(is_version_error(braid_control::command_version::outdated_request()));
+        let mut old = Request::new(());
+        old.metadata_mut().insert("user-agent", AsciiMetadataValue::from_static("braid/0.1.0"));
+        let refusal = command_version::early_response("/braid.Admin/Health", old.metadata().as_ref());
+        assert!(is_version_error(refusal.expect("the command is too old")));
         assert!(!is_version_error(Status::failed_precondition("braid: this cluster is in use")));
     }
 

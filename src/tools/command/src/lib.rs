@@ -6,6 +6,5 @@ pub mod duration;
 pub mod key_text;
 pub mod progress;
 pub mod security;
-pub mod server_version;
 pub mod stop;
 pub mod terminal;

@@ -9,8 +9,6 @@ use thiserror::Error;
 use tokio::time::{error::Elapsed, timeout};
 use tonic::{Response, Status};
 
-/// Metadata key of a request stream. `Gate::Since0_7`: without it, a stopping store of 0.6.0 does not end the stream with [`drained`].
-pub(super) const ACCEPTS_DRAIN_KEY: &str = "braid-accepts-drain";
 const LAST_REQUEST_KEY: &str = "braid-last-request";
 /// Time limit for the first answer.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(1);

@@ -402,9 +402,7 @@ impl StoreConnectionState {
             connection: self.outbox.ended(),
             greeted: false,
         };
-        let mut request = tonic::Request::new(frames);
-        request.metadata_mut().insert(connection::ACCEPTS_DRAIN_KEY, 1_u64.into());
-        connection::opened(client.serve(request)).await
+        connection::opened(client.serve(frames)).await
     }
 
     /// Passes on answers until the connection ends. Returns why it did.

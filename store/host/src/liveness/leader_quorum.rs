@@ -223,9 +223,8 @@ mod tests {
         assert!(group.quorum.is_confirmed(Round(2)));
     }
 
-    /// `Gate::Since0_7`.
     #[test]
-    fn voter_without_stretches_lets_its_leader_rest_but_confirms_nothing() {
+    fn voter_before_its_first_round_lets_its_leader_rest_but_confirms_nothing() {
         let mut group = Group::new(2);
         let unnumbered = Stretch { incarnation: 1, number: 0 };
         group.quorum.record_response(2, unnumbered);

@@ -22,9 +22,6 @@
 //!
 //! The responses also show how long other hosts take, which is part of measuring how fast this host is ([`latency`]).
 //!
-//! Until `Gate::Since0_7`, leaders of 0.6.0 answer for as long as a promise lasts. So the host must not vote for one whole period after its
-//! start, and must call [`MonotonicTime::monotonic`] for `on_frame` after the frame has arrived.
-//!
 //! Pure: no threads, no sockets; time is passed in as `now`. Memory is bounded by the number of hosts ever heard of, and for each of them by
 //! one outstanding request per interval of [`ROUND_TRIP_MAX`].
 
@@ -85,7 +82,7 @@ pub struct Stretch {
 }
 
 impl Stretch {
-    /// False until the granter has responded to a round, which 0.6.0 never does (`Gate::Since0_7`).
+    /// False until the granter has responded to a round.
     pub fn is_numbered(self) -> bool {
         self.number != 0
     }

@@ -10,9 +10,6 @@
 //! 4. A leader that hands over has stopped counting on its voters before it says so (rule O7). So the vote requests of its successor are
 //!    accepted.
 //! 5. If the peer reaches a later term in any other way than in 3 and 4, the stretch ends ([`VoteGuard::leave`]).
-//!
-//! A restarted process has forgotten its promises, so it stays passive for longer than any of them could last. Only leaders of 0.6.0 rely
-//! on that (`Gate::Since0_7`).
 
 use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{Message, MessageType};
@@ -29,15 +26,13 @@ pub struct FollowedLeader {
 }
 
 /// The guard of one peer. Times are nanoseconds of the host's monotonic clock.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct VoteGuard {
     followed: Option<FollowedLeader>,
     /// Whether the followed leader may still count this peer for its term.
     is_counted: bool,
     /// Whether the peer has led.
     led: bool,
-    /// No votes before this time: a promise from before the last restart may still hold.
-    votes_from: u64,
     /// No campaigns before this time.
     campaigns_from: u64,
 }
@@ -54,22 +49,15 @@ pub fn is_vote_request(message: &Message) -> bool {
 }
 
 impl VoteGuard {
-    /// A peer that has not followed any leader yet.
-    pub fn new(votes_from: u64, campaigns_from: u64) -> Self {
-        Self { followed: None, is_counted: false, led: false, votes_from, campaigns_from }
-    }
-
     /// Whether `message` may be passed to raft. `promised` tells whether this store supports (host, incarnation) now.
-    pub fn admits(&mut self, message: &Message, now: u64, promised: impl Fn(u64, u64) -> bool) -> bool {
-        let Some(followed) = self.followed else {
-            return !is_vote_request(message) || is_transfer(message) || now >= self.votes_from;
-        };
+    pub fn admits(&mut self, message: &Message, promised: impl Fn(u64, u64) -> bool) -> bool {
+        let Some(followed) = self.followed else { return true };
         // A granted pre-vote has the term of its request, and may be from before the sender's election.
         let shows_term = !from_leader(message) && message.get_msg_type() != MessageType::MsgRequestPreVoteResponse;
         if message.from == followed.peer && message.term > followed.term && shows_term {
             // It asks for votes itself, or responds in a later term: it no longer leads.
             self.followed = None;
-            return !is_vote_request(message) || is_transfer(message) || now >= self.votes_from;
+            return true;
         }
         let is_summoned = message.get_msg_type() == MessageType::MsgTimeoutNow && message.term >= followed.term;
         if is_summoned || (is_transfer(message) && message.term > followed.term) {
@@ -79,7 +67,7 @@ impl VoteGuard {
         if !is_vote_request(message) || is_transfer(message) {
             return true;
         }
-        now >= self.votes_from && !promised(followed.host, followed.incarnation)
+        !promised(followed.host, followed.incarnation)
     }
 
     /// The peer follows this leader, after it has processed one of its messages.
@@ -95,10 +83,9 @@ impl VoteGuard {
         std::mem::take(&mut self.is_counted).then_some(followed.host)
     }
 
-    /// Takes over the promises of an earlier object for the same peer, also those from before the last restart.
+    /// Takes over the promises of an earlier object for the same peer.
     pub fn inherit(&mut self, earlier: &VoteGuard) {
         (self.followed, self.is_counted) = (earlier.followed, earlier.is_counted);
-        self.votes_from = self.votes_from.max(earlier.votes_from);
         self.campaigns_from = self.campaigns_from.max(earlier.campaigns_from);
     }
 
@@ -150,7 +137,7 @@ mod tests {
     }
 
     fn bound() -> VoteGuard {
-        let mut guard = VoteGuard::new(100, 100);
+        let mut guard = VoteGuard::default();
         guard.on_follow(LEADER);
         guard
     }
@@ -163,35 +150,35 @@ mod tests {
     fn nobody_else_gets_a_vote_while_the_promise_stands() {
         let mut guard = bound();
         for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {
-            assert!(!guard.admits(&message(kind, 2, 8), 200, promised));
-            assert!(guard.admits(&message(kind, 2, 8), 200, |_, _| false));
+            assert!(!guard.admits(&message(kind, 2, 8), promised));
+            assert!(guard.admits(&message(kind, 2, 8), |_, _| false));
         }
         assert!(guard.is_bound(promised));
         // A higher term from a third peer moves raft's term but not the promise.
-        assert!(guard.admits(&message(MessageType::MsgAppendResponse, 2, 9), 200, promised));
-        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 10), 200, promised));
+        assert!(guard.admits(&message(MessageType::MsgAppendResponse, 2, 9), promised));
+        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 10), promised));
     }
 
     #[test]
     fn the_promise_is_for_one_start_of_the_leaders_host() {
         let mut guard = bound();
-        assert!(guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 200, |host, i| (host, i) == (11, 4)));
+        assert!(guard.admits(&message(MessageType::MsgRequestVote, 2, 8), |host, i| (host, i) == (11, 4)));
     }
 
     #[test]
     fn a_leader_that_asks_for_votes_ends_its_own_promise() {
         let mut guard = bound();
-        assert!(guard.admits(&message(MessageType::MsgRequestPreVote, 1, 8), 200, promised));
-        assert!(guard.admits(&message(MessageType::MsgRequestVote, 2, 9), 200, promised));
+        assert!(guard.admits(&message(MessageType::MsgRequestPreVote, 1, 8), promised));
+        assert!(guard.admits(&message(MessageType::MsgRequestVote, 2, 9), promised));
         let mut guard = bound();
-        assert!(guard.admits(&message(MessageType::MsgAppendResponse, 1, 9), 200, promised));
+        assert!(guard.admits(&message(MessageType::MsgAppendResponse, 1, 9), promised));
         assert!(!guard.is_bound(promised));
     }
 
     #[test]
     fn late_pre_vote_of_the_leader_does_not_show_that_it_has_stepped_down() {
         let mut guard = bound();
-        assert!(guard.admits(&message(MessageType::MsgRequestPreVoteResponse, 1, 8), 200, promised));
+        assert!(guard.admits(&message(MessageType::MsgRequestPreVoteResponse, 1, 8), promised));
         assert!(guard.is_bound(promised));
         assert_eq!(guard.leave(8), Some(11));
     }
@@ -208,7 +195,7 @@ mod tests {
             [(transfer(8), None), (summons(7), None), (transfer(7), Some(11)), (summons(6), Some(11))]
         {
             let mut guard = bound();
-            assert!(guard.admits(&message, 200, promised));
+            assert!(guard.admits(&message, promised));
             assert_eq!(guard.leave(8), ends, "{message:?}");
         }
     }
@@ -218,31 +205,23 @@ mod tests {
         let mut guard = bound();
         let mut vote = message(MessageType::MsgRequestVote, 2, 8);
         vote.context = CAMPAIGN_TRANSFER.into();
-        assert!(guard.admits(&vote, 0, promised));
-        assert!(guard.admits(&message(MessageType::MsgTimeoutNow, 1, 7), 0, promised));
+        assert!(guard.admits(&vote, promised));
+        assert!(guard.admits(&message(MessageType::MsgTimeoutNow, 1, 7), promised));
     }
 
     #[test]
-    fn a_restarted_process_keeps_still() {
-        let mut guard = VoteGuard::new(100, 100);
-        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 99, |_, _| false));
-        assert!(!guard.may_campaign(99));
-        assert!(guard.admits(&message(MessageType::MsgAppend, 2, 8), 99, |_, _| false));
-        guard.on_follow(LEADER);
-        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 99, |_, _| false));
-        assert!(guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 100, |_, _| false));
-        assert!(guard.may_campaign(100));
+    fn a_recovered_peer_waits_before_it_campaigns() {
+        let mut guard = bound();
+        assert!(guard.may_campaign(0));
+        guard.on_unsafe_recovery(100);
+        assert!(!guard.may_campaign(99) && guard.may_campaign(100));
     }
 
     #[test]
     fn a_peer_that_is_replaced_keeps_its_promise() {
-        let mut guard = VoteGuard::new(0, 0);
+        let mut guard = VoteGuard::default();
         guard.inherit(&bound());
-        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 200, promised));
-        let mut guard = VoteGuard::new(0, 0);
-        guard.inherit(&VoteGuard::new(100, 100));
-        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), 99, |_, _| false));
-        assert!(!guard.may_campaign(99) && guard.may_campaign(100));
+        assert!(!guard.admits(&message(MessageType::MsgRequestVote, 2, 8), promised));
     }
 
     #[test]

@@ -12,10 +12,6 @@ pub(super) const LAG_MAX: u64 = 256;
 /// Unacknowledged appends to a follower that is behind, when each append is full. Both raft workers handle all of them in one pass, while
 /// other regions wait.
 const INFLIGHT_BEHIND_MAX: usize = 4;
-/// The applied index of a peer without usable data. `Gate::Since0_7`: a leader of 0.6.0 takes 0 for the peer's commit index.
-const NOTHING_APPLIED: u64 = 1;
-
-const _: () = assert!(NOTHING_APPLIED < INITIAL_INDEX);
 
 /// How far a peer has applied the log, according to its last heartbeat response.
 #[derive(Clone, Copy, Default)]
@@ -32,11 +28,6 @@ impl ApplyProgress {
 }
 
 impl RaftPeer {
-    /// The applied index for this peer's heartbeat responses.
-    pub(super) fn reported_applied(&self) -> u64 {
-        self.handle.applied_index().max(NOTHING_APPLIED)
-    }
-
     /// Whether this peer leads, and knows that peer `id` has caught up.
     pub(super) fn is_caught_up(&self, id: u64) -> bool {
         let (Some(leader_state), Some(progress)) = (self.leader_state(), self.raw.raft.prs().get(id)) else {

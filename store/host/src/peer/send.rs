@@ -31,7 +31,7 @@ impl RaftPeer {
                 }
                 // raft does not use the fields that these two set.
                 MessageType::MsgHeartbeatResponse => {
-                    message.index = self.reported_applied();
+                    message.index = self.handle.applied_index();
                     self.queue_message(message, effects);
                 }
                 MessageType::MsgTimeoutNow => {

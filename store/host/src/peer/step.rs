@@ -53,7 +53,7 @@ impl RaftPeer {
             return;
         }
         let promised = |host, incarnation| env.support.promised(host, incarnation, now);
-        if !self.guard.admits(&message, now.0, promised) {
+        if !self.guard.admits(&message, promised) {
             metrics::counter!("braid_raft_votes_withheld_total").increment(1);
             return;
         }

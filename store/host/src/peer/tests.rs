@@ -101,7 +101,7 @@ impl Follower {
             PeerHandle::detached(&region),
             store,
             None,
-            VoteGuard::new(0, 0),
+            VoteGuard::default(),
             MonotonicTime(0),
         );
         Self { env, peer, log, region }
@@ -221,7 +221,7 @@ impl Leader {
     fn with(env: PeerContext) -> Self {
         let log = Arc::new(MemoryLog::default());
         let region = Region { epoch: Some(RegionEpoch { conf_ver: 2, version: 1 }), ..region() };
-        let (handle, store, guard) = (PeerHandle::detached(&region), Arc::clone(&log) as _, VoteGuard::new(0, 0));
+        let (handle, store, guard) = (PeerHandle::detached(&region), Arc::clone(&log) as _, VoteGuard::default());
         let mut peer = RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
         peer.campaign(MonotonicTime(1), &env);
         let mut leader = Self { env, peer, log };
@@ -305,7 +305,7 @@ fn a_peer_without_data_asks_for_it_after_three_seconds_however_long_elections_ta
 fn a_leader_that_has_to_greet_sends_heartbeats_with_the_next_tick_however_long_their_interval_is() {
     let (env, log) = (env_far_away(5), Arc::new(MemoryLog::default()));
     let region = Region { peers: vec![PeerMeta::voter(13, 3), PeerMeta::learner(12, 2)], ..region() };
-    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
+    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::default());
     let handle = PeerHandle::detached(&region);
     let mut peer = RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(MonotonicTime(1), &env);
@@ -357,7 +357,7 @@ fn a_copy_of_a_leaders_folder_does_not_end_what_the_leader_was_promised() {
 fn who_counts_on_a_leader_hears_of_the_end_of_its_term() {
     let (env, log) = (env(1), Arc::new(MemoryLog::default()));
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3)], ..region() });
-    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
+    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::default());
     let mut peer = RaftPeer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(MonotonicTime(1), &env);
     pass(&mut peer, &log, MonotonicTime(1), &env);
@@ -380,7 +380,7 @@ fn who_counts_on_a_leader_hears_of_the_end_of_its_term() {
 fn a_sole_voter_does_not_lead_again_before_its_log_is_written() {
     let (env, log) = (env(1), Arc::new(MemoryLog::default()));
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3)], ..region() });
-    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
+    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::default());
     let mut peer = RaftPeer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(MonotonicTime(1), &env);
     pass(&mut peer, &log, MonotonicTime(1), &env);
@@ -406,7 +406,7 @@ fn timeouts(seed: u64, terms: u64) -> Vec<usize> {
     let (env, region, log) = (env(seed), region(), Arc::new(MemoryLog::default()));
     let (handle, store) = (PeerHandle::detached(&region), Arc::clone(&log) as _);
     let mut peer =
-        RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, VoteGuard::new(0, 0));
+        RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, VoteGuard::default());
     let wait = |term| {
         let mut answer = Message { from: 11, to: 13, term: 100 + term, ..Message::default() };
         answer.set_msg_type(MessageType::MsgAppendResponse);
@@ -439,7 +439,7 @@ fn equal_dice_make_equal_election_timeouts_of_one_to_two_times_the_shortest() {
 fn a_learner_has_caught_up_only_when_it_says_that_it_has_applied_nearly_everything() {
     let (env, log, learner) = (env(1), Arc::new(MemoryLog::default()), PeerMeta::learner(12, 2));
     let handle = PeerHandle::detached(&Region { peers: vec![PeerMeta::voter(13, 3), learner], ..region() });
-    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
+    let (store, guard) = (Arc::clone(&log) as _, VoteGuard::default());
     let mut peer = RaftPeer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(MonotonicTime(1), &env);
     pass(&mut peer, &log, MonotonicTime(1), &env);
@@ -545,7 +545,7 @@ fn election_starts_early_only_if_the_leader_is_unreachable_and_its_promise_has_e
         let (env, log) = (env(1), Arc::new(MemoryLog::default()));
         // In region 2, this peer has the first turn.
         let handle = PeerHandle::detached(&Region { id: 2, ..region() });
-        let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
+        let (store, guard) = (Arc::clone(&log) as _, VoteGuard::default());
         let mut peer = RaftPeer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
         let request = braid_proto::pb::Support { request_seq: 1, ..Default::default() };
         env.support.on_frame(LEADER.store_id, 1, &request, MonotonicTime(1));

@@ -87,8 +87,8 @@ impl RaftPeer {
             return;
         }
         let promised = |host, incarnation| env.support.promised(host, incarnation, now);
-        // The election clock stops just before the shortest timeout while a promise holds, while the peer has to be quiet after a start or
-        // a split, or while entries wait to be written or applied because the apply thread is behind. After that, only the random part of
+        // The election clock stops just before the shortest timeout while a promise holds, while the peer has to be quiet after an unsafe
+        // recovery, or while entries wait to be written or applied because the apply thread is behind. After that, only the random part of
         // the timeout is left.
         let at_the_end = self.raw.raft.election_elapsed + 1 >= env.timing.election_ticks;
         let is_behind = self.has_unwritten() || self.has_apply_backlog;

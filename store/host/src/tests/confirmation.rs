@@ -288,36 +288,6 @@ fn restarted_follower_confirms_no_leader_that_it_has_forgotten() {
     }
 }
 
-/// A leader of 0.6.0 relies on the promise (`Gate::Since0_7`).
-#[test]
-fn a_peer_that_voted_before_a_restart_keeps_still_even_if_its_region_is_created_after_it() {
-    let mut cluster = Cluster::new(0);
-    // Longer than an election timeout.
-    cluster.timing.support.period = Duration::from_secs(2);
-    (1..=2).for_each(|host| cluster.start(host));
-    let shared = region(1, "", "", &[1, 2]);
-    cluster.nodes[&1].host.create_regions(vec![shared.clone()]).unwrap();
-    let leader = cluster.handle(1, 1).unwrap();
-    eventually("the peer on host 2 has voted", || leader.is_leader(leader.term()).then_some(()));
-    // From now on, no message of raft arrives.
-    let asked = Arc::new(AtomicBool::new(false));
-    let seen = Arc::clone(&asked);
-    cluster.net.filter(Box::new(move |from, _, message| {
-        seen.fetch_or(from == 2 && is(message, MessageType::MsgRequestPreVote), Ordering::AcqRel);
-        false
-    }));
-    cluster.stop(2);
-    let start = MonotonicTime::monotonic();
-    cluster.start(2);
-    cluster.nodes[&2].host.create_regions(vec![shared]).unwrap();
-    let follower = cluster.handle(2, 1).unwrap();
-    eventually("it campaigns", || {
-        follower.campaign();
-        asked.load(Ordering::Acquire).then_some(())
-    });
-    assert!(MonotonicTime::monotonic().since(start) >= cluster.timing.vote_delay(), "a promise may still have held");
-}
-
 #[test]
 fn answers_that_are_late_cost_no_leadership_while_the_stores_support_it() {
     let mut cluster = Cluster::new(0);

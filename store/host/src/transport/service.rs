@@ -126,11 +126,6 @@ impl Raft for RaftService {
         }
     }
 
-    /// Only 0.6.0 asks, until `Gate::Since0_7`.
-    async fn accepts_streamed_snapshots(&self, _: Request<RaftDone>) -> Result<Response<RaftDone>, Status> {
-        Ok(Response::new(RaftDone {}))
-    }
-
     async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Result<Response<RaftDone>, Status> {
         tokio::select! {
             biased;

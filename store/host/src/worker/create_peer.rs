@@ -63,26 +63,15 @@ impl RaftWorker {
         let (region, core) = (handle.id(), &self.core);
         let raft_state = stored_raft_state(core.log.raft_state(region), region);
         let now = MonotonicTime::monotonic();
-        let mut guard = match origin {
-            PeerOrigin::Restarted => VoteGuard::new(core.no_votes_until.0, core.no_votes_until.0),
-            PeerOrigin::Created | PeerOrigin::SplitLeader => VoteGuard::new(0, 0),
-            PeerOrigin::SplitFollower => VoteGuard::new(0, now.plus(core.env.timing.vote_delay()).0),
-        };
+        let mut guard = VoteGuard::default();
         core.uninitialised_peers.lock().remove(&region);
         let own = handle.peer().id;
-        match self.peers.remove(&region) {
-            Some(mut old) => {
-                assert!(!old.is_initialised(), "r{region} is created twice");
-                if old.peer_id() == own {
-                    guard.inherit(old.guard());
-                }
-                old.abandon();
+        if let Some(mut old) = self.peers.remove(&region) {
+            assert!(!old.is_initialised(), "r{region} is created twice");
+            if old.peer_id() == own {
+                guard.inherit(old.guard());
             }
-            // The peer has voted before the last start, when it had no region state yet, and may have promised something.
-            None if raft_state.is_some_and(|stored| stored.peer_id == own) => {
-                guard.inherit(&VoteGuard::new(core.no_votes_until.0, core.no_votes_until.0));
-            }
-            None => {}
+            old.abandon();
         }
         // The previous process may have ended after an entry had truncated this log, but before it was removed from disk.
         if core.log.span(region).is_some_and(|(first, _)| first <= apply.truncated_index) {
@@ -136,13 +125,11 @@ impl RaftWorker {
             return false;
         }
         let stored = stored.filter(|stored| stored.peer_id == inbound_message.to.id);
-        // If votes are stored, the peer existed in an earlier start of this process, and may have promised something.
-        let still = if stored.is_some() { core.no_votes_until.0 } else { 0 };
         let region = braid_proto::pb::Region { id: inbound_message.region, ..Default::default() };
         let handle = PeerHandle::new(region, inbound_message.to, None, core.senders_of(inbound_message.region).clone());
         let log = std::sync::Arc::clone(&core.log);
         core.uninitialised_peers.lock().insert(inbound_message.region, handle.clone());
-        let guard = VoteGuard::new(still, still);
+        let guard = VoteGuard::default();
         let peer = RaftPeer::uninitialised(&core.env, handle, log, stored, guard, MonotonicTime::monotonic());
         self.peers.insert(inbound_message.region, Box::new(peer));
         true

@@ -214,15 +214,11 @@ fn watch_from_a_final_delete_at_which_etcd_was_compacted_is_cancelled_and_etcd_c
 }
 
 #[test]
-fn migration_of_release_0_6_is_not_continued_but_undone() {
-    let (etcd, _cluster, this) = sides();
+fn migration_of_release_0_6_is_refused() {
+    let (_etcd, _cluster, this) = sides();
     _ = this.follow("behind").interrupt().remaining_output();
     this.note("secret", serde_json::Value::Null);
-    for command in ["follow", "cut-over"] {
+    for command in ["follow", "cut-over", "undo"] {
         this.rejects(&[command], "begun by braid 0.6.0");
     }
-    this.does(&["undo"]);
-    let old = Etcdctl::at(&etcd.url);
-    old.put("a", "2");
-    assert_eq!(old.lines(&["lease", "list"]), ["found 0 leases"]);
 }

@@ -1,8 +1,6 @@
 {{- /* A pod that runs `braid` against the cluster: each list of `steps` after the one before, until one fails. */}}
 {{- define "braid.errand" -}}
 {{- $root := .root }}{{ $v := $root.Values }}
-{{- /* Since0_7: `--reuse-values` of 0.6.0 has no `jobs`. */}}
-{{- $jobs := $v.jobs | default (fromYaml "resources: {requests: {cpu: 250m, memory: 256Mi}, limits: {memory: 2Gi}}") }}
 {{- $secret := include "braid.secret.clients" $root -}}
 metadata:
   labels:
@@ -37,7 +35,7 @@ spec:
     envFrom:
     - secretRef: {name: {{ . }}}
     {{- end }}
-    resources: {{- toYaml ($jobs.resources | default dict) | nindent 6 }}
+    resources: {{- toYaml ($v.jobs.resources | default dict) | nindent 6 }}
     securityContext: {{- include "braid.harmless" $root | nindent 6 }}
     volumeMounts:
     - {name: tmp, mountPath: /tmp}

@@ -36,9 +36,7 @@ spec:
   {{- range untilStep (int $it.of.replicas) (int (include "braid.now" $it)) 1 }}
   {{- $leaving = append $leaving (printf "%s-%d" (include "braid.part" $it) .) }}
   {{- end }}
-  {{- $step := list "admin" "can-stop" (printf "--without=%s" (join "," $leaving)) "--wait" "--timeout=86400" }}
-  {{- /* Gate::Since0_7: an image of 0.6 lacks the flag, and ignores unknown names anyway. */}}
-  {{- if not (hasPrefix "0.6." (toString .Values.image.tag)) }}{{ $step = append $step "--allow-unknown" }}{{ end }}
+  {{- $step := list "admin" "can-stop" (printf "--without=%s" (join "," $leaving)) "--wait" "--timeout=86400" "--allow-unknown" }}
   {{- $steps := list $step }}
   template: {{- include "braid.errand" (dict "root" . "component" "can-stop" "claim" "" "steps" $steps) | nindent 4 }}
 {{- end }}

@@ -28,7 +28,6 @@ use crate::args::AdminConnectArgs;
 use crate::args::types::{EndpointArg, Url};
 use crate::connection::CONNECT_TIMEOUT;
 use crate::output::json;
-use crate::redact;
 
 /// How many processes are asked at a time. If 1,000 are silent, that takes 32 timeouts.
 const AT_ONCE: usize = 32;
@@ -166,9 +165,7 @@ fn add(bundle: &mut Bundle, answer: &DescribeResponse) -> Result<()> {
         folder = format!("{folder}.{}", added.len());
     }
     bundle.archive.add(&format!("{folder}/settings.json"), &json(&BTreeMap::from_iter(&answer.settings))?)?;
-    // `Gate::Since0_7`: later releases have no prefixes in their metrics.
-    let metrics = if bundle.summary.with_keys { answer.metrics.clone() } else { redact::metrics(&answer.metrics) };
-    bundle.archive.add(&format!("{folder}/metrics.txt"), &metrics)?;
+    bundle.archive.add(&format!("{folder}/metrics.txt"), &answer.metrics)?;
     bundle.archive.add(&format!("{folder}/log.txt"), &answer.log)?;
     let (name, role, version) = (answer.name.clone(), answer.role.clone(), answer.version.clone());
     added.push(BundleProcessView {
@@ -227,7 +224,7 @@ impl DescribeClient {
         let peer_credential = peer_credential.filter(|_| matches!(route, Route::Peer(_)));
         let answer = match route {
             Route::Endpoint(client) => {
-                let call = move |session| describe_as_user(session, message.clone(), login.clone());
+                let call = move |session| describe_as_user(session, message.clone());
                 client.call_hedged(self.timeout, true, call).await.map_err(|mut failures| failures.remove(0).1)
             }
             Route::Direct(channel) | Route::Peer(channel) => {
@@ -258,20 +255,8 @@ impl DescribeClient {
     }
 }
 
-async fn describe_as_user(
-    session: EndpointSession,
-    message: DescribeRequest,
-    login: Option<(String, String)>,
-) -> Result<DescribeResponse, Status> {
-    let mut client = BundleClient::new(session.channel.clone());
-    let answer = match (client.describe(session.request(message.clone())).await, login) {
-        // `Gate::Since0_7`: without a placement leader, 0.6 accepts only a password for this call.
-        (Err(status), Some((user, password))) if status.message() == error::INVALID_AUTH_TOKEN.message => {
-            client.describe(session.request(DescribeRequest { user, password, ..message })).await
-        }
-        (answer, _) => answer,
-    };
-    answer.map(Response::into_inner)
+async fn describe_as_user(session: EndpointSession, message: DescribeRequest) -> Result<DescribeResponse, Status> {
+    BundleClient::new(session.channel.clone()).describe(session.request(message)).await.map(Response::into_inner)
 }
 
 /// Whether `advertised` is reached in the same way as `endpoint`. On another machine, "localhost" is not the proxy.

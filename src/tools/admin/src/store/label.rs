@@ -108,7 +108,7 @@ mod tests {
     fn moves(before: &str, after: &str) -> Option<String> {
         let [before, after] = [before, after].map(|zones| {
             let view = |(id, zone): (u64, char)| StoreStateView {
-                labels: (zone != '-').then(|| ("zone".to_owned(), zone.to_string())).into_iter().collect(),
+                location: (zone != '-').then(|| ("zone".to_owned(), zone.to_string())).into_iter().collect(),
                 ..store(id, "up", None)
             };
             topology(

@@ -123,7 +123,7 @@ impl StoreList {
     pub fn topology(&self, location_labels: &str) -> RegionMap {
         let mut map = RegionMap::new(location_labels.split_terminator(',').map(str::to_owned).collect());
         for store in &self.stores {
-            map.put_store(StoreId(store.id), store.location().clone(), 1.0);
+            map.put_store(StoreId(store.id), store.location.clone(), 1.0);
             let view = map.store_mut(StoreId(store.id));
             (view.name, view.draining) = (store.name.clone(), store.drain.is_some());
             if store.is_removed() || (!store.is_up() && store.replicas == 0) {

@@ -20,8 +20,7 @@ pub struct RoomView {
 impl RoomView {
     /// The room in placement's response, or why it is unknown.
     pub fn of(room: Option<Room>) -> Result<Self, String> {
-        // Until `Gate::Since0_7`.
-        let room = room.ok_or("the placement leader or this endpoint runs an older release")?;
+        let room = room.ok_or("the placement leader's response lacks it")?;
         if !room.unknown.is_empty() {
             return Err(room.unknown);
         }
@@ -77,7 +76,7 @@ mod tests {
 
     #[test]
     fn missing_room_is_unknown_rather_than_zero() {
-        assert!(RoomView::of(None).unwrap_err().ends_with("runs an older release"));
+        assert!(RoomView::of(None).unwrap_err().ends_with("lacks it"));
         let early = Room { unknown: "no reports".to_owned(), ..Room::default() };
         assert_eq!(RoomView::of(Some(early)).unwrap_err(), "no reports");
     }

@@ -99,13 +99,6 @@ impl From<StoreState> for StoreStateView {
     }
 }
 
-impl StoreStateView {
-    /// `Gate::Since0_7`: a leader of 0.6 places replicas by the labels alone, and sends no location.
-    pub fn location(&self) -> &BTreeMap<String, String> {
-        if self.location.is_empty() { &self.labels } else { &self.location }
-    }
-}
-
 impl DrainView {
     fn new(drain: DrainProgress, bytes_left: u64) -> Self {
         Self {
@@ -195,7 +188,7 @@ impl StoreStateView {
         sheet.add_field("address", &self.peer_addr);
         sheet.add_field("version", &self.version);
         sheet.add_field_lines("labels", self.labels.iter().map(label), "none");
-        sheet.add_field_lines("location", self.location().iter().map(label), "unknown");
+        sheet.add_field_lines("location", self.location.iter().map(label), "unknown");
         sheet.add_field("weight", self.weight);
         sheet.add_field("disk used", size(self.used_bytes));
         sheet.add_field("disk free", size(self.disk_free_bytes));

@@ -82,6 +82,7 @@ impl PartCopier<'_> {
             revision: self.backup.revision,
             start,
             end,
+            // `Gate::Since0_8`.
             ordered: true,
             block_compacted: Some(self.compacted),
         };

@@ -50,11 +50,6 @@ pub async fn is_at(client: &CommandClient, destination: &str, time: i64, next: D
 /// Runs `braid backup forget`.
 pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     let client = args.client()?;
-    // Gate::Since0_7: a server of 0.6.0 keeps its expectations apart from the hold.
-    for place in [bare(dest).to_owned(), created(dest)] {
-        send_report(&client, || FollowingBackup { place: place.clone(), ended: true, ..FollowingBackup::default() })
-            .await?;
-    }
     destination_hold::forget(&client, dest).await?;
     say(format_args!(
         "the cluster expects no more backups in {dest} and holds no history for them, until the next run there"

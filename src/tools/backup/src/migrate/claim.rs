@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use braid_command::client::NoResponseError;
-use braid_control::alarm::{LEFT, UNFINISHED_MOVE};
+use braid_control::alarm::LEFT;
 use tokio::time::timeout;
 
 use super::clusters::{self, NEW, OLD, Sides};
@@ -70,10 +70,6 @@ pub async fn open_new(sides: &Sides, state: &MoveState) -> Result<()> {
         !fence::is_up(&sides.new, LEFT.member_id).await.context(NEW)?,
         "an undo has moved clients back from {NEW}, which stays closed. The state directory is an outdated copy"
     );
-    // `Gate::Since0_7`: release 0.6.0 closed the new side with this alarm.
-    if state.secret.is_none() {
-        fence::withdraw(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)?;
-    }
     fence::lower(&sides.new, state.id).await.context(NEW)
 }
 

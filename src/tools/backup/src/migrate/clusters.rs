@@ -82,9 +82,9 @@ impl Sides {
             args: args.clone(),
             secret: OnceLock::new(),
         };
-        // A migration of 0.6.0 has no secret. Once the new side has opened, it has all users.
+        // Once the new side has opened, it has all users.
         let may_be_closed = |state: &&MoveState| state.opened == 0;
-        if let Some(secret) = state.filter(may_be_closed).and_then(|state| state.secret.as_ref()?.parse().ok()) {
+        if let Some(secret) = state.filter(may_be_closed).and_then(|state| state.secret.parse().ok()) {
             sides.authorize(&secret);
         }
         Ok(sides)

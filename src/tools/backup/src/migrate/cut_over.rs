@@ -61,9 +61,7 @@ pub async fn run(
     }
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     match state_dir.state()?.stage {
-        MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving | MigrationStage::Granting => {
-            Import::of(state_dir.state()?)?;
-        }
+        MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving | MigrationStage::Granting => {}
         // The new side has everything, and the old one may be gone by now.
         MigrationStage::Opening => sides.must_be_new(state_dir.state()?).await?,
         MigrationStage::Moved | MigrationStage::Returning => return reopen(sides, state_dir.state()?).await,

@@ -6,8 +6,8 @@
 use braid_control::pb::UserChange;
 use braid_control::pb::user_change::Change;
 use braid_proto::etcd::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleDeleteRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+    AuthDisableRequest, AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
+    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,7 @@ pub struct EtcdLock {
     root_lacks_role: bool,
     /// Users other than root, with each of their roles.
     grants: Vec<(String, String)>,
-    /// Release 0.6.0 also added the role root.
+    /// `Gate::Since0_8`: always false. A command of 0.7.0 cannot read a lock without this field.
     has_added_role: bool,
 }
 
@@ -55,11 +55,6 @@ impl EtcdLock {
         // Until authentication is enabled, any login works.
         lock.has_login = !lock.was_enabled;
         lock
-    }
-
-    /// The lock that release 0.6.0 put on an etcd without users while it kept that in sync.
-    pub fn of_release_0_6() -> Self {
-        Self { user: ROOT.to_owned(), has_login: true, has_added_role: true, ..Self::default() }
     }
 
     /// Leaves the password of root alone, for an etcd that cannot set it from a hash.
@@ -93,10 +88,7 @@ impl EtcdLock {
 
     /// Reverts [`Self::add_user`].
     pub fn delete_user(&self) -> Vec<Change> {
-        let mut changes = vec![Change::DeleteUser(AuthUserDeleteRequest { name: self.user.clone() })];
-        changes
-            .extend(self.has_added_role.then(|| Change::DeleteRole(AuthRoleDeleteRequest { role: ROOT.to_owned() })));
-        changes
+        vec![Change::DeleteUser(AuthUserDeleteRequest { name: self.user.clone() })]
     }
 }
 

@@ -206,7 +206,7 @@ async fn first(sides: &Sides, state_dir: &mut MigrationDir) -> Result<MoveState>
         compacted: summary.compacted,
         saved_users,
         password: random_text(),
-        secret: Some(secret),
+        secret,
         ..MoveState::default()
     };
     say(format_args!(

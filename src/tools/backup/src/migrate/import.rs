@@ -41,13 +41,7 @@ impl Import {
     }
 
     pub fn of(state: &MoveState) -> Result<Self> {
-        let secret = state.secret.as_ref().with_context(|| {
-            format!(
-                "this migration was begun by braid 0.6.0, and cannot be continued. The old side has all data: run braid \
-                 migrate undo. {START_AGAIN}"
-            )
-        })?;
-        Self::new(state.id, secret)
+        Self::new(state.id, &state.secret)
     }
 
     /// Fails unless [`Self::begin`] would succeed. The new side itself checks whether it is empty, and the error says what it has.
@@ -70,11 +64,7 @@ impl Import {
         let begun = new.call_with_retry(async |session| {
             service(&session).begin_restore(self.request(&session, request.clone())).await
         });
-        ensure!(
-            begun.await?.into_inner().has_secret,
-            "it would serve the copied keys without a login: upgrade all of its servers to 0.7.0 or later"
-        );
-        Ok(())
+        begun.await.map(drop)
     }
 
     pub fn secret(&self) -> &AsciiMetadataValue {

@@ -72,7 +72,7 @@ pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides>
         // Before anything changes, because an expired lease would end at once.
         lease_renewal::renew_all(&sides.old).await?;
         let state = state_dir.state()?.clone();
-        // A cut-over by release 0.6.0 has not locked the old side.
+        // A take-over has not locked the old side.
         let lock = state.lock.clone().or_else(|| Some(EtcdLock::new(state.id, &[])));
         state_dir.set_state(MoveState { lock, stage: MigrationStage::Returning, ..state })?;
     }

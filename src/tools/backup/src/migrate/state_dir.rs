@@ -5,7 +5,7 @@ use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use braid_control::pb::RestorePart;
 use braid_world::durable;
 use prost::Message as _;
@@ -35,7 +35,6 @@ pub struct MoveState {
     /// Revision of the snapshot.
     pub base: i64,
     /// The number of changes in it.
-    #[serde(default)]
     pub base_changes: Option<u64>,
     /// The revision at which the cut-over compacts the new side, according to the snapshot; 0 if there is none.
     pub compacted: i64,
@@ -44,36 +43,26 @@ pub struct MoveState {
     /// A revision of the new side before all writes of clients; 0 if it never accepted any.
     pub opened: i64,
     /// The number of changes of users and roles on the new side at that time.
-    #[serde(default)]
     pub users: Option<u64>,
     /// The version of the old side's users and roles that are saved in the directory.
-    #[serde(default)]
     pub saved_users: Option<UsersVersion>,
     /// The old side has required a login since its users were saved.
-    #[serde(default)]
     pub has_required_login: bool,
     /// A take-over gives the new side a user root with [`Self::password`], because the old side's users are not known.
-    #[serde(default)]
     pub has_substitute_root: bool,
     /// The client addresses of the new side's servers.
-    #[serde(default)]
     pub servers: BTreeSet<String>,
     /// The password for the old side while it is locked.
     pub password: String,
-    /// Only calls with this secret can fill, read or open the new side while it is closed. `None`: release 0.6.0 began the migration.
-    #[serde(default)]
-    pub secret: Option<String>,
+    /// Only calls with this secret can fill, read or open the new side while it is closed.
+    pub secret: String,
     /// Set while the old side may be locked.
-    #[serde(default)]
     pub lock: Option<EtcdLock>,
     /// Something else has written to the old side while it was kept in sync.
-    #[serde(default)]
     pub has_diverged: bool,
     /// Set by an undo if clients may have seen revisions that the old side does not have.
-    #[serde(default)]
     pub seen: Option<ClosedRevisions>,
     /// How far an interrupted cut-over has compared both sides.
-    #[serde(default)]
     pub compared: Option<Checkpoint>,
     pub stage: MigrationStage,
 }
@@ -109,8 +98,7 @@ pub enum MigrationStage {
     Returning,
     /// The new side rejects writes for good, but may still serve reads and renew leases.
     Leaving,
-    /// The old side may accept writes again. Release 0.6.0 had a separate stage for an old side that was kept in sync.
-    #[serde(alias = "reopening")]
+    /// The old side may accept writes again.
     Undoing,
     /// Clients use the old side again, and the new one can no longer be used.
     Undone,
@@ -140,7 +128,7 @@ impl MigrationDir {
             Err(TryLockError::Error(error)) => return Err(error).with_context(failed),
         }
         let state = match fs::read(dir.join(NOTES)) {
-            Ok(text) => Some(parse(&text).with_context(|| format!("{NOTES} is damaged"))),
+            Ok(text) => Some(parse(&text)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => Some(Err(error.into())),
         };
@@ -222,14 +210,15 @@ impl MigrationDir {
     }
 }
 
-fn parse(text: &[u8]) -> serde_json::Result<MoveState> {
-    let fields: serde_json::Value = serde_json::from_slice(text)?;
-    let mut state = MoveState::deserialize(&fields)?;
-    // Release 0.6.0 recorded its lock only by the stage.
-    if fields.get("lock").is_none() && matches!(fields["stage"].as_str(), Some("returning" | "reopening")) {
-        state.lock = Some(EtcdLock::of_release_0_6());
-    }
-    Ok(state)
+fn parse(text: &[u8]) -> Result<MoveState> {
+    let damaged = || format!("{NOTES} is damaged");
+    let fields: serde_json::Value = serde_json::from_slice(text).with_context(damaged)?;
+    ensure!(
+        fields["stage"].is_null() || fields["secret"].is_string(),
+        "this migration was begun by braid 0.6.0 or earlier: end it with that release or with 0.7.0, and use an empty \
+         directory for a new migration"
+    );
+    MoveState::deserialize(&fields).with_context(damaged)
 }
 
 /// The contents of [`REACHED`]: the number of the move, the revision, and both combined as a check.
@@ -274,22 +263,13 @@ mod tests {
     }
 
     #[test]
-    fn notes_of_release_0_6_have_no_secret_and_a_lock_by_their_stage() {
-        use MigrationStage::{Following, Moved, Returning, Undoing};
-        for (name, stage, is_locked) in [
-            ("following", Following, false),
-            ("moved", Moved, false),
-            ("returning", Returning, true),
-            ("reopening", Undoing, true),
-            ("undoing", Undoing, false),
-        ] {
-            let text = format!(
-                r#"{{"id": 7, "from": 1, "to": 2, "base": 4, "base_changes": 3, "compacted": 0, "revision": 4, "opened": 4,
-                "users": 1, "old_users": 1, "servers": [], "password": "p", "has_diverged": false, "seen": null,
-                "compared": null, "stage": "{name}"}}"#
-            );
-            let state = parse(text.as_bytes()).expect("it is read");
-            assert_eq!((state.stage, state.lock.is_some(), state.secret), (stage, is_locked, None));
+    fn notes_without_a_secret_are_refused_as_too_old() {
+        let error = |text: &str| parse(text.as_bytes()).expect_err("it is refused").to_string();
+        for text in [r#"{"id": 7, "stage": "reopening"}"#, r#"{"id": 7, "secret": null, "stage": "moved"}"#] {
+            assert!(error(text).contains("begun by braid 0.6.0 or earlier"), "{text}");
+        }
+        for text in ["{", "{}", "[]", r#"{"secret": "s", "stage": "moved"}"#] {
+            assert_eq!(error(text), "migration.json is damaged");
         }
     }
 

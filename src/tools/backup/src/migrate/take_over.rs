@@ -10,7 +10,7 @@
 //!
 //! Every step is idempotent. A cut-over that was interrupted after it had saved everything is completed instead, without a loss.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_control::alarm::LEFT;
@@ -55,10 +55,6 @@ pub async fn run(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
             state_dir.set_state(MoveState { seen: None, stage: MigrationStage::Opening, ..state })?;
         }
         MigrationStage::Granting => {}
-        _ if state.secret.is_none() => bail!(
-            "this migration was begun by braid 0.6.0, which has saved no users. Run this command with that release, \
-             against servers of that release"
-        ),
         _ => save_ending(sides, state_dir).await?,
     }
     cut_over::open(&sides.reconnect(state_dir.state()?)?, state_dir).await?;

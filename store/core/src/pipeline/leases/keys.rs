@@ -43,8 +43,7 @@ impl LeaseKeyListing {
     /// An empty page that follows these keys.
     fn after(ListedKeys { count, first, last, skipped }: ListedKeys) -> Self {
         Self {
-            // `Gate::Since0_7`: only callers of 0.6.0 read `is_page`.
-            found: AttachedKeysResponse { count, first, last, is_page: true, ..Default::default() },
+            found: AttachedKeysResponse { count, first, last, ..Default::default() },
             bytes: 0,
             skipped: key_ranges(&skipped).collect(),
         }

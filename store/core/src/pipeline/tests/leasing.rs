@@ -179,15 +179,7 @@ fn first_page(id: i64, close: bool) -> Command {
 /// The only page, with these keys.
 fn listed(keys: Vec<Bytes>, revision: i64) -> region_response::Result {
     let (count, first, last) = (keys.len() as i64, keys[0].clone(), keys[keys.len() - 1].clone());
-    region_response::Result::AttachedKeys(AttachedKeysResponse {
-        count,
-        first,
-        last,
-        keys,
-        revision,
-        is_page: true,
-        more: false,
-    })
+    region_response::Result::AttachedKeys(AttachedKeysResponse { count, first, last, keys, revision, more: false })
 }
 
 /// Otherwise a lease with very many keys would stall its region.
@@ -307,7 +299,7 @@ fn closing_lease_invalidates_in_flight_registration() {
     script.asks_for(8);
     script.work(2, first_page(8, true));
     script.go_on(10);
-    let none = AttachedKeysResponse { revision: 10, is_page: true, ..Default::default() };
+    let none = AttachedKeysResponse { revision: 10, ..Default::default() };
     assert_eq!(script.answer(2), region_response::Result::AttachedKeys(none));
     script.tell(8, RegisterOutcome::Found);
     script.asks_for(8);

@@ -224,16 +224,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let (is_early, urgency) = (request.early && is_settled && lock.is_record(), lock.urgency);
         let locks = vec![LockRow { key: lock.row_key(), token: Some(token), lock: Some(row) }];
         self.leader_state.locks.insert(lock);
-        // `Gate::Since0_7`: only a coordinator of 0.6.0 reads `changes_first`.
-        let response = LockResponse {
-            token: Some(token),
-            data,
-            decided,
-            changes_first: true,
-            contended,
-            waited,
-            ..LockResponse::default()
-        };
+        let response = LockResponse { token: Some(token), data, decided, contended, waited, ..LockResponse::default() };
         let response = region_response::Result::Lock(response);
         let item = if is_early {
             // CRASH: answered, and not in the log. Safe: without this lock there is no decision, and the transaction is over (rule M3).

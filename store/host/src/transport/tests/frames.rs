@@ -162,10 +162,6 @@ struct Stalling {
 
 #[tonic::async_trait]
 impl Raft for Stalling {
-    async fn accepts_streamed_snapshots(&self, _: Request<RaftDone>) -> Result<Response<RaftDone>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
     async fn stream(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<RaftDone>, Status> {
         self.gate.clone().wait_for(|open| *open).await.map_err(|_| Status::aborted("the test has ended"))?;
         self.service.stream(request).await

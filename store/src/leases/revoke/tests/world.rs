@@ -363,7 +363,7 @@ fn page(mut keys: Vec<Bytes>, after: ListedKeys, most: usize) -> AttachedKeysRes
     keys.truncate(most);
     let first = keys.first().filter(|_| after.count == 0).cloned().unwrap_or(after.first);
     let (count, last) = (after.count + keys.len() as i64, keys.last().cloned().unwrap_or(after.last));
-    AttachedKeysResponse { keys, count, first, last, revision: 0, is_page: true, more }
+    AttachedKeysResponse { keys, count, first, last, revision: 0, more }
 }
 
 fn region_range(region: &Region) -> KeyRange {

@@ -280,13 +280,11 @@ impl Archival for Cluster {
         &self,
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
-        let ReadVersionsRequest { revision, start, end, ordered, .. } = request.into_inner();
+        let ReadVersionsRequest { revision, start, end, .. } = request.into_inner();
         let mut versions = versions(&self.held.lock(), revision, &start, &end);
         versions.reverse();
         versions.sort_by_key(|version| version.kv.as_ref().map(|kv| kv.key.clone()));
-        Ok(Response::new(
-            stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0), ordered, block: None })]).boxed(),
-        ))
+        Ok(Response::new(stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0), block: None })]).boxed()))
     }
 
     async fn read_others(&self, _: Request<ReadOthersRequest>) -> Result<Response<RestorePart>, Status> {

@@ -121,8 +121,7 @@ async fn look_for_source(unknown: &RestoreTarget, args: &RestoreArgs) -> Result<
     let followed = checkpoint.and_then(|checkpoint| checkpoint.standby).map(|standby| standby.source_cluster);
     let followed = followed.filter(|id| *id != 0 && args.cluster.is_none_or(|chosen| chosen == *id));
     let close = async || {
-        // Gate::Since0_7: a server of 0.6.0 reports no id, and cannot replace an unknown source.
-        if cluster_id != 0 && followed.is_none() {
+        if followed.is_none() {
             unknown.begin(false, Some(Standby::default())).await?;
         }
         anyhow::Ok(())

@@ -61,13 +61,7 @@ impl Round<'_> {
         }
         let later = self.newest_metadata_after(name).await?;
         let (name, latest) = later.as_ref().map_or((name, others), |(name, latest)| (*name, latest));
-        // Gate::Since0_7: a running standby keeps following while a site awaits the rise of its cluster version, and has open peer ports
-        // anyway. The backups then gain the secret by themselves, unless they are by 0.6.0 and so lack an auth revision too.
-        if self.target.has_secret()
-            || !has_auth(latest)
-            || is_loaded && latest.auth_revision > 0
-            || !self.target.last_restore().await?.stores_metadata
-        {
+        if self.target.has_secret() || !has_auth(latest) {
             return Ok(());
         }
         let without_source = match is_loaded {

@@ -171,14 +171,13 @@ impl Promotion<'_> {
             "it has only some of the changes up to revision {sent}, and needs its backups for the rest"
         );
         let stored = checkpoint.metadata.as_ref().context(
-            "it has not stored leases and users: that takes cluster version 0.7, and a run of braid restore --follow of \
-             this release while the backups can be read",
+            "it has not stored leases and users: that takes a run of braid restore --follow while the backups can be read",
         )?;
         match self.args.revision {
             Some(wanted) if wanted != revision => {
                 bail!("it has revision {revision}, and --offline cannot take it to revision {wanted}")
             }
-            // Gate::Since0_7: a command of 0.6.0 loads keys without them.
+            // A checkpoint that 0.6.0 has advanced is newer than its leases and users.
             None if stored.revision != revision => bail!(
                 "its keys have revision {revision}, but its leases and users are those of revision {}, so deleted users \
                  would return, and authentication may be off; to promote it with those, specify --revision {revision}",

@@ -29,7 +29,7 @@ fn pages_add_up_to_all_keys() {
         for number in 1..=pages {
             script.work(2, LeaseCommand::Keys { id: 7, close, after }.into());
             let (page, _) = script.page(2);
-            assert_eq!((page.is_page, page.more), (true, number < pages));
+            assert_eq!(page.more, number < pages);
             found.extend(page.keys);
             after = ListedKeys { count: page.count, first: page.first, last: page.last, skipped: Vec::new() };
         }
