@@ -4,8 +4,6 @@ use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::{CommandClient, EndpointSession};
-use braid_control::pb::KeepHistoryRequest;
-use braid_control::pb::archival_client::ArchivalClient;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
 use braid_proto::url::EndpointArg;
@@ -20,6 +18,7 @@ use super::fence::{self, UNUSED_KEY};
 use super::state_dir::{MigrationStage, MoveState};
 use crate::args::backup::ConnectionArgs;
 use crate::args::migrate::SidesArgs;
+use crate::backup::history_hold;
 use crate::lag_metrics::LagMetrics;
 
 /// The names of the two sides in messages.
@@ -164,17 +163,7 @@ impl Sides {
 
     /// Fails if the old side is a braid, because its alarms do not block all writes at a single moment.
     pub async fn must_come_from_etcd(&self) -> Result<()> {
-        let is_braid = self.old.call_with_retry(async |session| {
-            // Every release of braid has this call, and it changes nothing.
-            let request = session.request(KeepHistoryRequest::default());
-            match ArchivalClient::new(session.channel.clone()).keep_history(request).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(false),
-                Err(status) if status.code() == Code::FailedPrecondition => Ok(true),
-                Err(status) => Err(status),
-                Ok(_) => Ok(true),
-            }
-        });
-        if is_braid.await.context(OLD)? {
+        if is_braid(&self.old).await.context(OLD)? {
             bail!("{OLD} is a braid cluster: move its data with braid backup and braid restore");
         }
         Ok(())
@@ -188,6 +177,17 @@ impl Sides {
     pub fn may_have_root_certificate(&self) -> bool {
         self.has_old_certificate() && !self.args.no_root_certificate
     }
+}
+
+/// Whether the cluster has a call that every release of braid has, and that changes nothing.
+async fn is_braid(client: &CommandClient) -> Result<bool> {
+    // This waits for the stream's first result. An etcd with TLS opens every stream, and rejects an unknown call only in its trailers.
+    let is_braid = client.call_with_retry(async |session| match history_hold::cluster_at(&session).await {
+        Err(status) if status.code() == Code::Unimplemented => Ok(false),
+        Err(status) if status.code() == Code::FailedPrecondition => Ok(true),
+        response => response.map(|_| true),
+    });
+    is_braid.await
 }
 
 fn must_be_cluster(found: u64, side: &str, cluster: u64) -> Result<()> {
@@ -209,4 +209,54 @@ pub async fn now_by(session: &EndpointSession) -> Result<ClusterRevision, Status
     let response = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
     let ResponseHeader { cluster_id, revision, .. } = response.header.unwrap_or_default();
     Ok(ClusterRevision { cluster: cluster_id, revision })
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use braid_command::client::ClientUser;
+    use braid_command::security::SecurityArgs;
+    use tonic::body::Body;
+    use tonic::codec::{EncodeBody, EncodeBuf, Encoder};
+    use tonic::service::Routes;
+    use tonic::transport::Server;
+    use tonic::transport::server::TcpIncoming;
+
+    use super::*;
+
+    /// Encodes a message without fields.
+    struct EmptyMessage;
+
+    impl Encoder for EmptyMessage {
+        type Item = ();
+        type Error = Status;
+
+        fn encode(&mut self, (): (), _: &mut EncodeBuf<'_>) -> Result<(), Status> {
+            Ok(())
+        }
+    }
+
+    /// Asks a server that responds to every call with headers, and only then with `first`: a message, or a status in the trailers.
+    async fn is_braid_with(first: Result<(), Status>) -> Result<bool> {
+        let respond = move || {
+            let results = tokio_stream::once(first.clone());
+            let body = EncodeBody::new_server(EmptyMessage, results, None, Default::default(), None);
+            std::future::ready(http::Response::new(Body::new(body)))
+        };
+        let incoming = TcpIncoming::bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
+        let url = format!("http://{}", incoming.local_addr().expect("it is bound"));
+        let routes = Routes::from(Router::new().fallback(respond));
+        tokio::spawn(Server::builder().add_routes(routes).serve_with_incoming(incoming));
+        let endpoints = [url.parse::<EndpointArg>().expect("a URL")];
+        let client = CommandClient::open(&endpoints, &SecurityArgs::default(), ClientUser::default(), |to| to)?;
+        is_braid(&client).await
+    }
+
+    #[tokio::test]
+    async fn an_opened_stream_does_not_show_that_the_server_is_braid() {
+        assert!(!is_braid_with(Err(Status::unimplemented("unknown service"))).await.expect("it has responded"));
+        assert!(is_braid_with(Ok(())).await.expect("it has responded"));
+        assert!(is_braid_with(Err(Status::failed_precondition("closed"))).await.expect("it has responded"));
+        assert!(is_braid_with(Err(Status::permission_denied(""))).await.is_err());
+    }
 }
