@@ -10,9 +10,7 @@ use tokio::time::Instant;
 
 use crate::unsafe_recovery;
 
-/// `Gate::Since0_7`: how long a proxy may use the permissions that it knows, from the time of its request.
-pub const DECIDES: Duration = Duration::from_secs(3);
-/// How long after a proxy's last request the leader waits for it. `Gate::Since0_7`: longer than [`DECIDES`], because clocks drift.
+/// How long after a proxy's last request the leader waits for it.
 pub const WAIT: Duration = Duration::from_millis(3_100);
 /// How many proxies are remembered before those are removed whose time is over.
 const FOLLOWERS_KEPT: usize = 1_000;
@@ -34,8 +32,6 @@ struct AuthFollower {
 /// Which version of users and roles each proxy uses, as far as this leader knows.
 #[derive(Debug)]
 pub struct AuthFollowers {
-    /// `Gate::Since0_7`: when this leader started to receive requests.
-    since: Instant,
     /// Placement's group has continued from one member's copy at some time, so a proxy may know other changes by the same versions.
     forced: bool,
     known: BTreeMap<u64, AuthFollower>,
@@ -43,8 +39,8 @@ pub struct AuthFollowers {
 
 impl AuthFollowers {
     /// The leader of `term` starts to receive requests.
-    pub fn new(term: Term, now: Instant) -> Self {
-        Self { since: now, forced: unsafe_recovery::has_lost_changes(term), known: BTreeMap::new() }
+    pub fn new(term: Term) -> Self {
+        Self { forced: unsafe_recovery::has_lost_changes(term), known: BTreeMap::new() }
     }
 
     /// Records a request. Returns the version from which the proxy needs only the changes; `None`: it needs everything. `newest` is the
@@ -68,11 +64,6 @@ impl AuthFollowers {
         known.filter(|until| *until > now).max()
     }
 
-    /// `Gate::Since0_7`: until when a proxy may use permissions that the previous leader has sent it.
-    pub fn unknown_until(&self, now: Instant) -> Option<Instant> {
-        Some(self.since + WAIT).filter(|until| *until > now)
-    }
-
     pub fn follows(&self, member: u64) -> bool {
         self.known.values().any(|follower| follower.member == member)
     }
@@ -80,11 +71,6 @@ impl AuthFollowers {
     /// Whether a proxy has sent a request after `since`.
     pub fn has_requested(&self, member: u64, since: Instant) -> bool {
         self.known.values().any(|follower| follower.member == member && follower.until > since + WAIT)
-    }
-
-    /// Whether a proxy has sent a request with `version` or a later one.
-    pub fn has(&self, member: u64, version: u64) -> bool {
-        self.known.values().any(|follower| follower.member == member && follower.version >= Some(version))
     }
 }
 
@@ -102,11 +88,8 @@ mod tests {
 
     #[test]
     fn auth_change_waits_for_all_stale_proxies() {
-        let begun = Instant::now();
-        let mut followers = AuthFollowers::new(Term(5), begun);
-        assert_eq!(followers.unknown_until(begun), Some(begun + WAIT), "the previous leader may have answered a proxy");
-        let now = begun + WAIT;
-        assert_eq!((followers.behind(1, begun), followers.unknown_until(now)), (None, None));
+        let (mut followers, now) = (AuthFollowers::new(Term(5)), Instant::now());
+        assert_eq!(followers.behind(1, now), None);
         followers.on_request(&asks(1, Some(4)), 9, now);
         followers.on_request(&asks(2, Some(5)), 9, now + SECOND);
         assert_eq!(followers.behind(5, now + SECOND), Some(now + WAIT), "one proxy has an older version");
@@ -119,19 +102,17 @@ mod tests {
         assert_eq!(followers.behind(9, now + SECOND + WAIT), None, "all of them had to stop by now");
         assert!(followers.follows(3) && !followers.follows(4));
         assert!(followers.has_requested(3, now) && !followers.has_requested(3, now + SECOND));
-        assert!(followers.has(3, 5) && !followers.has(3, 6));
     }
 
     #[test]
     fn a_proxy_that_knows_what_force_new_cluster_has_lost_is_told_everything() {
-        let begun = Instant::now();
-        let (mut followers, now) = (AuthFollowers::new(Term(5 + RECOVERY_JUMP), begun), begun + WAIT);
+        let (mut followers, now) = (AuthFollowers::new(Term(5 + RECOVERY_JUMP)), Instant::now());
         assert_eq!(followers.on_request(&asks(1, Some(5)), 9, now), None, "there may have been another version 5");
         assert_eq!(followers.behind(5, now), Some(now + WAIT));
         assert_eq!(followers.on_request(&asks(1, Some(9)), 9, now), Some(9));
         assert_eq!(followers.on_request(&asks(1, Some(12)), 9, now), None);
         assert_eq!(
-            AuthFollowers::new(Term(5), now).on_request(&asks(1, Some(5)), 9, now),
+            AuthFollowers::new(Term(5)).on_request(&asks(1, Some(5)), 9, now),
             Some(5),
             "no other leader has lost any"
         );

@@ -282,7 +282,7 @@ impl PlacementContext {
             recovering: Notify::new(),
             users: AuthNotifiers::default(),
             leader_cache: Mutex::new(leader_cache),
-            followers: Mutex::new((Term::INVALID, AuthFollowers::new(Term::INVALID, Instant::now()))),
+            followers: Mutex::new((Term::INVALID, AuthFollowers::new(Term::INVALID))),
         }
     }
 
@@ -366,10 +366,6 @@ impl PlacementContext {
             peer_id,
             release: Release::CURRENT.to_wire(),
             min_release: self.versions.saved_min_release().to_wire(),
-            // These three are for 0.6.0, until `Gate::Since0_7`.
-            knows_pieces: true,
-            knows_quotas: true,
-            knows_readmission: true,
             generation: self.generation().0,
             log_term: log.term,
             log_index: log.last_index,
@@ -393,7 +389,7 @@ impl PlacementContext {
         let answer = self.member_client.get_status(&member).await;
         self.member_reports.record(member.id, answer.as_ref().ok());
         let says = answer?;
-        self.versions.refusal(&member.name, PeerRelease::of_member(&says)).map_or(Ok(says), Err)
+        self.versions.refusal(&member.name, PeerRelease::from_wire(says.release)).map_or(Ok(says), Err)
     }
 
     /// The term in which this member leads, if it has heard from a quorum recently. After a pause, another member may lead all the same.
@@ -489,8 +485,6 @@ impl PlacementContext {
         if leader_cache.term < term {
             let first = self.replica.read(|state| state.first_regions().cloned().collect::<Vec<_>>());
             *leader_cache = LeaderCache::new(term, &self.setup, first);
-            // Starts the wait for what earlier leaders have granted, even if no proxy asks.
-            drop(self.followers(term));
         }
         leader_cache.liveness.note_running(Instant::now());
         leader_cache
@@ -501,7 +495,7 @@ impl PlacementContext {
     pub fn followers(&self, term: Term) -> MappedMutexGuard<'_, AuthFollowers> {
         let mut followers = self.followers.lock();
         if followers.0 < term {
-            *followers = (term, AuthFollowers::new(term, Instant::now()));
+            *followers = (term, AuthFollowers::new(term));
         }
         MutexGuard::map(followers, |known| &mut known.1)
     }

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use crate::check_schedule::CheckSchedule;
 use crate::event_log::DIFFERENCES_MAX;
 use crate::liveness::LivenessTracker;
-use crate::membership::{growth, member_list};
+use crate::membership::member_list;
 use crate::state::{self, PlacementState};
 
 pub mod handover_notes;
@@ -377,8 +377,7 @@ impl OperatorDispatcher {
     fn sync_settings(&mut self, state: &PlacementState, defaults: &SchedulerSettings) {
         let kept = state.scheduling();
         let is_chosen = self.has_replicas_flag || member_list::replicas_set(state).is_some();
-        let is_default =
-            !is_chosen && !member_list::has_fixed_replicas(state.member_list()) && growth::is_allowed(state);
+        let is_default = !is_chosen && !member_list::has_fixed_replicas(state.member_list());
         let grown = Some(state.member_list().grown_replicas as usize).filter(|grown| *grown > 0 && !is_chosen);
         let (copies, learning) = (member_list::replica_count(state).or(grown), member_list::learner_stores(state));
         let surge_voters = member_list::surge_voters(state);

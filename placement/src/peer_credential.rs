@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use braid_proto::cluster_version::Gate;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::Term;
 use tokio::time::{Instant, sleep};
@@ -43,7 +42,7 @@ fn proxy_without_credential(context: &PlacementContext, term: Term) -> Option<St
     lacking.map(|proxy| proxy.name.clone())
 }
 
-/// The ids and names of the running proxies that a restart would lock out, now or once the cluster version has risen.
+/// The ids and names of the running proxies that a restart would lock out.
 pub fn unconfigured_proxies(state: &PlacementState, leader_cache: &LeaderCache) -> Vec<(u64, String)> {
     if !state.users().is_enabled() {
         return Vec::new();
@@ -53,11 +52,4 @@ pub fn unconfigured_proxies(state: &PlacementState, leader_cache: &LeaderCache) 
         proxy.credential.as_ref().is_some_and(|held| !held.is_configured || held.presented != credential)
     });
     unconfigured.map(|(id, proxy)| (id, proxy.name.clone())).collect()
-}
-
-/// Whether a new token key would change the credential that proxies have been given for the rise. Until then their peer ports hand the
-/// token keys to anyone, so a new one would protect nothing.
-pub fn pins_token_key(context: &PlacementContext, term: Term) -> bool {
-    !context.cluster_version().allows(Gate::Since0_7)
-        && context.leader_cache(term).releases.proxies(Instant::now()).any(|(_, proxy)| proxy.credential.is_some())
 }

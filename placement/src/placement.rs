@@ -207,12 +207,7 @@ impl PlacementDriver {
         context.generations.observe(context.generation());
         let keeping = begin(&config, &context, &host, &gate).await?;
         let planning = PlanningThread::start();
-        let leader = tokio::spawn(lead_when_elected(
-            Arc::clone(&context),
-            Arc::clone(&gate),
-            planning.clone(),
-            config.auto_compaction,
-        ));
+        let leader = tokio::spawn(lead_when_elected(Arc::clone(&context), planning.clone(), config.auto_compaction));
         Ok(Self { host, context, gate, planning, leader, keeping })
     }
 
@@ -549,17 +544,11 @@ fn observe(context: &PlacementContext, role: PlacementRole) {
 
 /// Does a leader's work while this member leads, and stops in the middle of it when it no longer does. Follows the cluster version in
 /// every role.
-async fn lead_when_elected(
-    context: Arc<PlacementContext>,
-    gate: Arc<InboundFilter>,
-    planning: PlanningThread,
-    auto: AutoCompaction,
-) {
+async fn lead_when_elected(context: Arc<PlacementContext>, planning: PlanningThread, auto: AutoCompaction) {
     tokio::select! {
         biased;
         () = tick_sequencer(&context) => {}
         () = upgrade::follow_state(&context) => {}
-        () = upgrade::ignore_old_members(&context, &gate) => {}
         _ = planning.run::<()>(Box::pin(plan_when_elected(Arc::clone(&context), auto))) => {}
     }
 }

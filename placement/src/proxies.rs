@@ -36,7 +36,7 @@ use crate::event_log::event;
 use crate::liveness::{LivenessTracker, PROXY_DOWN, member};
 use crate::membership::change;
 use crate::readiness::{self, ProcessRef};
-use crate::state::{PROXIES_KEPT_MAX, PlacementState, old_forms};
+use crate::state::{PROXIES_KEPT_MAX, PlacementState};
 
 /// A proxy that has been unresponsive for this long leaves the list, unless a member of placement's group is in the same process: it was
 /// stopped for good without being removed. If it does return, its first heartbeat lists it again.
@@ -116,7 +116,7 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
     let leader_member = if serves { context.member } else { advertised_leader(context.member, &up) };
     let (members, alarms, closed_by, is_migration) = context.replica.read(|state| {
         let members = with_member_list(state.member_list(), members, context.has_peer_tls);
-        (members, old_forms::write::proxy_alarms(state), state.closed_by(), crate::backup_state::is_migrating(state))
+        (members, state.listed_alarms(), state.closed_by(), crate::backup_state::is_migrating(state))
     });
     let full = context
         .replica

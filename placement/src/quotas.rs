@@ -39,15 +39,6 @@ const PARTIAL_MAX: Duration = Duration::from_secs(15);
 /// Reports overtake each other by less. So long, the measurement of a region that is not in the map is kept.
 const REPORT_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// What decides whether a prefix is reclaimed before it is blocked.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ClusterPhase {
-    /// `Gate::Since0_7` is closed: stores of 0.6.0 report no reclamation.
-    pub has_old_stores: bool,
-    /// A restore, a standby or a migration fills the cluster.
-    pub is_filling: bool,
-}
-
 #[derive(Debug)]
 pub struct QuotaTracker {
     /// Whether `quotas` were read from the replicated state yet.
@@ -64,7 +55,8 @@ pub struct QuotaTracker {
     parts: BTreeMap<Bytes, Vec<MeasuredPart>>,
     /// The holds that each store has last ended for a prefix.
     ended_holds: BTreeMap<StoreId, EndedHolds>,
-    phase: ClusterPhase,
+    /// Whether a restore, a standby or a migration fills the cluster.
+    is_filling: bool,
     /// The prefixes that were not found below their limits since a restore. A restore replays history, which leaves any amount of dead rows.
     restored: BTreeSet<Bytes>,
     /// Indexes into `quotas`, so that heartbeats need not look at all of them.
@@ -99,7 +91,7 @@ impl QuotaTracker {
             regions: BTreeMap::new(),
             parts: BTreeMap::new(),
             ended_holds: BTreeMap::new(),
-            phase: ClusterPhase::default(),
+            is_filling: false,
             restored: BTreeSet::new(),
             nearly_full: Vec::new(),
             at_limit: Vec::new(),
@@ -121,10 +113,10 @@ impl QuotaTracker {
     }
 
     /// Follows the stored `limits`, and decides on the measurements so far.
-    pub fn update(&mut self, limits: &BTreeMap<Bytes, u64>, map: &RegionMap, phase: ClusterPhase, now: Instant) {
+    pub fn update(&mut self, limits: &BTreeMap<Bytes, u64>, map: &RegionMap, is_filling: bool, now: Instant) {
         self.sync(limits);
         // A restore sets its quotas just before it opens the cluster, so they may be new in the first update after that.
-        if std::mem::replace(&mut self.phase, phase).is_filling || phase.is_filling {
+        if std::mem::replace(&mut self.is_filling, is_filling) || is_filling {
             self.restored = limits.keys().cloned().collect();
         }
         if std::mem::take(&mut self.is_dirty) {
@@ -233,7 +225,7 @@ impl QuotaTracker {
                 self.restored.remove(&quota.prefix);
             }
             let is_far_over = reaches(quota, AT_ONCE_PERCENT) && !self.restored.contains(&quota.prefix);
-            let is_over = is_far_over || reclaimed >= quota.limit_bytes || self.phase.has_old_stores;
+            let is_over = is_far_over || reclaimed >= quota.limit_bytes;
             let state = next_state(quota, is_over, gaps.is_empty());
             quota.set_state(state);
             match state {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use braid_common::peer_credential::{CREDENTIAL_HEADER, CallerProof};
-use braid_common::version_tracker::{PeerRelease, VersionTracker};
+use braid_common::version_tracker::PeerRelease;
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{MemberResponse, ProxyHeartbeatRequest};
@@ -37,7 +37,8 @@ impl MemberReports {
         let mut reports = self.0.lock();
         match answer {
             Some(says) => {
-                _ = reports.insert(member, (ReleaseReport::new(PeerRelease::of_member(says), says.min_release), true))
+                _ = reports
+                    .insert(member, (ReleaseReport::new(PeerRelease::from_wire(says.release), says.min_release), true))
             }
             None => _ = reports.entry(member).and_modify(|(_, is_up)| *is_up = false),
         }
@@ -45,13 +46,6 @@ impl MemberReports {
 
     pub fn get(&self, member: u64) -> Option<(ReleaseReport, bool)> {
         self.0.lock().get(&member).copied()
-    }
-
-    /// The members whose last known release this process must not work with.
-    pub fn refused(&self, versions: &VersionTracker) -> Vec<u64> {
-        let reports = self.0.lock();
-        let refused = reports.iter().filter(|(_, (report, _))| versions.refusal("", report.release).is_some());
-        refused.map(|(member, _)| *member).collect()
     }
 }
 

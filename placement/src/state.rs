@@ -16,7 +16,7 @@
 //! It does not contain where regions are now, which their own raft groups know and report, nor which processes are alive. Both are in the
 //! leader's memory.
 //!
-//! Releases up to 0.6 store several of these parts in other forms. Only `old_forms` knows them.
+//! Releases up to 0.6 store several of these parts in other forms. Only `old_forms` reads them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,8 +52,8 @@ use rows::StateRow;
 pub use stores::{DrainRecord, StoreRecord};
 pub(crate) use upgrade::rising_if;
 
-/// Version of the format of all rows. A member that finds a newer one does not start. Format 1 is that of cluster version 0.6.
-pub const FORMAT: u32 = 2;
+/// The newest format of the rows ([`rows`]). A member that finds a newer one does not start.
+pub const FORMAT: u32 = 3;
 /// How many ids one entry may allocate: enough for the first regions of a large cluster, with all their peers.
 pub const IDS_MAX: u64 = 1_000_000;
 
@@ -108,6 +108,8 @@ pub struct PlacementState {
     standby_metadata: Option<MetadataContent>,
     /// The names in which `holds` and `restore` are stored at cluster version 0.6 ([`old_forms`]); empty afterwards.
     old_backup_names: BTreeSet<String>,
+    /// Whether the rows have the typed forms. If not, the next entry converts them.
+    has_typed_rows: bool,
     closed_by: ClosedBy,
     proxies: BTreeMap<u64, ProxyMember>,
     users: AuthStore,
@@ -137,6 +139,7 @@ impl Default for PlacementState {
             restore: RestoreState::default(),
             standby_metadata: None,
             old_backup_names: BTreeSet::new(),
+            has_typed_rows: false,
             closed_by: ClosedBy::default(),
             proxies: BTreeMap::new(),
             users: AuthStore::default(),
@@ -253,7 +256,12 @@ impl PlacementState {
             rows.extend(changed);
         }
         rows.extend(self.update_credential());
-        (result, old_forms::write::changed_rows(self, rows))
+        if !std::mem::replace(&mut self.has_typed_rows, true) {
+            // CRASH: these rows are written in one batch with the applied index. Safe: a member has all old rows and applies the entry
+            // again, or has all new ones.
+            rows.extend(self.converted_rows());
+        }
+        (result, rows)
     }
 
     fn apply_typed(&mut self, op: Op) -> (PlacementApplyResult, Vec<StateRow>) {

@@ -24,7 +24,7 @@ use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 
 use crate::state::rows::StateRow;
-use crate::state::{PlacementApplyResult, PlacementState, old_forms};
+use crate::state::{PlacementApplyResult, PlacementState};
 
 /// The single region of placement.
 pub const REGION: RegionId = RegionId(1);
@@ -179,7 +179,6 @@ impl PlacementReplica {
         }
         waiting.insert(number, callback);
         drop(waiting);
-        let op = self.read(|state| old_forms::write::entry(state, op));
         let command = PlacementCommand { member: self.member, incarnation: self.life, number, op: Some(op) };
         let replica = Arc::clone(self);
         let done = Box::new(move |outcome| match outcome {
@@ -307,6 +306,11 @@ impl RegionMachine for PlacementRegionMachine {
     }
 
     fn on_leader(&self, term: Term) {
+        // Nothing is proposed without the role, so this entry is the leader's first. If it is dropped, `upgrade::run` repeats it.
+        if let Some(rise) = self.replica.read(PlacementState::overdue_rise) {
+            tracing::info!(version = %ClusterVersion::PREVIOUS, "raising the cluster version, because a release was skipped");
+            self.replica.propose_then(term, rise, Box::new(drop));
+        }
         self.replica.take_role(PlacementRole::Leads(term));
     }
 

@@ -8,13 +8,15 @@
 //! 4. When all directories are closed, the leader commits the new version.
 //!
 //! A process that is downgraded before it has closed its directory keeps serving, and step 4 waits until it is upgraded again.
+//!
+//! A cluster that has skipped a release takes none of these steps to the previous release. Each process closes its directory when it starts,
+//! and the leader's first entry raises the version ([`PlacementState::overdue_rise`]).
 
 use std::time::Duration;
 
-use braid_common::version_tracker::VersionState;
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::{PendingUpgrade, UpgradeStatus};
-use braid_proto::cluster_version::{ClusterVersion, Gate};
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
@@ -22,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::PlacementContext;
 use crate::event_log::event;
-use crate::membership::{InboundFilter, fetch_all_statuses};
+use crate::membership::fetch_all_statuses;
 use crate::state::{PlacementState, rising_if};
 use countdown::{Countdown, CountdownStep};
 use survey::Survey;
@@ -53,38 +55,19 @@ pub async fn follow_state(context: &PlacementContext) {
     }
 }
 
-/// Keeps the raft messages of members that are too old away from this one, for as long as it is polled. Their calls look like those of
-/// 0.6, so the peer port can refuse them only from `Gate::Since0_7` on.
-pub async fn ignore_old_members(context: &PlacementContext, gate: &InboundFilter) {
-    let is_open = |known: &VersionState| known.version.allows(Gate::Since0_7);
-    let ignore = async {
-        loop {
-            if context.replica.read(|state| state.cluster_id().is_valid()) {
-                fetch_all_statuses(context).await;
-                gate.ignore(context.member_reports.refused(&context.versions));
-            }
-            sleep(CHECK_INTERVAL).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        _ = context.versions.wait_for(is_open) => gate.ignore(Vec::new()),
-        () = ignore => {}
-    }
-    std::future::pending().await
-}
-
 /// The leader's work in `term`. Returns once this program has no version to raise.
 pub async fn run(context: &PlacementContext, term: Term) {
     let mut countdown = Countdown::default();
     loop {
-        let (state, pending) = context.replica.read(|state| (state.version_state(), state.upgrade()));
-        let stepped = match state {
-            None => Ok(()),
-            Some(state) if state.version < ClusterVersion::CURRENT => step(context, term, &mut countdown).await,
-            Some(_) if pending.ready_seconds == 0 => return,
+        let (overdue, state, pending) =
+            context.replica.read(|state| (state.overdue_rise(), state.version_state(), state.upgrade()));
+        let stepped = match (overdue, state) {
+            (Some(rise), _) => context.commit(term, rise).await.map(drop).map_err(|error| error.to_string()),
+            (None, None) => Ok(()),
+            (None, Some(state)) if state.version < ClusterVersion::CURRENT => step(context, term, &mut countdown).await,
+            (None, Some(_)) if pending.ready_seconds == 0 => return,
             // A leader of the next release has counted that time, and has been downgraded since.
-            Some(_) => set_ready_seconds(context, term, 0).await,
+            (None, Some(_)) => set_ready_seconds(context, term, 0).await,
         };
         if let Err(why) = stepped {
             tracing::debug!(why, "the cluster version cannot rise yet");

@@ -8,9 +8,6 @@
 //!
 //! From the moment at which the sequencer has the new version, no write or linearizable read passes on an older one (rule A1). The wait for
 //! the proxies only lets serializable reads and open watches follow the change, too, on every proxy that responds.
-//!
-//! `Gate::Since0_7`: beside 0.6.0, that wait is all there is. A proxy may then use its permissions for three seconds after each request, a
-//! new leader waits as if its predecessor had just answered one, and `auth enable` needs the confirmation of every proxy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +17,6 @@ use braid_common::task_monitor::TaskMonitor;
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::user_change::Change;
 use braid_control::pb::{FollowUsersRequest, FollowUsersResponse, ReadUsersRequest, TokenKey, UserChange};
-use braid_proto::cluster_version::Gate;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
@@ -28,7 +24,7 @@ use braid_world::{sabotage, world};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
-use crate::auth_versions::{DECIDES, WAIT};
+use crate::auth_versions::WAIT;
 use crate::context::PlacementContext;
 use crate::liveness::PROXY_DOWN;
 use crate::peer_credential;
@@ -54,8 +50,6 @@ pub enum AuthChangeError {
     Judged(EtcdStatus),
     /// An administrator has to do something first.
     NotYet(String),
-    /// `Gate::Since0_7`: it has been done, but a proxy may not know of it.
-    Unconfirmed(String),
     /// It has certainly not been done. Try again later.
     NotDone(String),
     /// It may have been done.
@@ -68,7 +62,6 @@ pub async fn change(context: &Arc<PlacementContext>, term: Term, change: Change)
     let was_enabled = context.replica.read(|state| state.users().is_enabled());
     let enables = matches!(change, Change::Enable(_));
     let mut turn = None;
-    let relies_on_proxies = !context.cluster_version().allows(Gate::Since0_7);
     if enables && !was_enabled {
         proxies_know(context, term).await?;
         turn = Some(prepare_credential(context, term).await?);
@@ -86,14 +79,7 @@ pub async fn change(context: &Arc<PlacementContext>, term: Term, change: Change)
     if is_used {
         await_propagation(context, term, version).await;
     }
-    committed?;
-    match (enables && relies_on_proxies).then(|| unconfirmed_proxy(context, term, version)).flatten() {
-        Some(name) => Err(AuthChangeError::Unconfirmed(format!(
-            "authentication is enabled, but {name} has not confirmed it and serves unauthenticated clients until it reaches placement: \
-             stop it, or repeat this command as root to check again"
-        ))),
-        None => Ok(()),
-    }
+    committed.map(drop)
 }
 
 /// Draws a new token key, and with it the credential of peer ports, because anyone could read the earlier ones. While the returned turn is
@@ -134,9 +120,7 @@ async fn await_propagation(context: &PlacementContext, term: Term, version: u64)
 
 /// Until when to wait for a proxy that uses an older version than `version`; `None`: there is none.
 pub(crate) fn behind(context: &PlacementContext, term: Term, version: u64) -> Option<Instant> {
-    let (relies_on_proxies, now) = (!context.cluster_version().allows(Gate::Since0_7), Instant::now());
-    let followers = context.followers(term);
-    followers.behind(version, now).max(followers.unknown_until(now).filter(|_| relies_on_proxies))
+    context.followers(term).behind(version, Instant::now())
 }
 
 /// A proxy that does not reach placement would miss the credential of peer ports, and be locked out.
@@ -182,21 +166,12 @@ fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<
     heard.or_else(|| context.replica.read(unheard))
 }
 
-/// `Gate::Since0_7`: a proxy that was active recently and has not confirmed that it has `version`.
-fn unconfirmed_proxy(context: &PlacementContext, term: Term, version: u64) -> Option<String> {
-    let leader_cache = context.leader_cache(term);
-    let up = leader_cache.liveness.proxies(Instant::now());
-    let ignorant = up.into_iter().find(|proxy| !context.followers(term).has(proxy.member.member_id, version));
-    ignorant.map(|proxy| proxy.member.name.clone())
-}
-
 /// Records which version a proxy uses, and answers when there is a newer one.
 pub async fn follow(context: &PlacementContext, term: Term, request: &FollowUsersRequest) -> FollowUsersResponse {
     if request.at_once {
-        let (version, updates) = context.replica.read(|state| {
-            (state.users().version(), updates_since(state.users(), request.version, request.reads_pages))
-        });
-        return FollowUsersResponse { version, decide_ms: 0, ..updates.unwrap_or_default() };
+        let (version, updates) =
+            context.replica.read(|state| (state.users().version(), updates_since(state.users(), request.version)));
+        return FollowUsersResponse { version, ..updates.unwrap_or_default() };
     }
     let deadline = Instant::now() + HOLD;
     let mut changed = context.users.changed.subscribe();
@@ -205,37 +180,27 @@ pub async fn follow(context: &PlacementContext, term: Term, request: &FollowUser
     let version = context.followers(term).on_request(request, newest, Instant::now());
     context.users.followed.send_replace(());
     loop {
-        let updates = context.replica.read(|state| updates_since(state.users(), version, request.reads_pages));
+        let updates = context.replica.read(|state| updates_since(state.users(), version));
         if let Some(updates) = updates {
             return updates;
         }
         if timeout_at(deadline, changed.changed()).await.is_err() {
-            return FollowUsersResponse { version: version.unwrap_or_default(), ..nothing() };
+            return FollowUsersResponse { version: version.unwrap_or_default(), ..Default::default() };
         }
     }
 }
 
-fn nothing() -> FollowUsersResponse {
-    FollowUsersResponse { decide_ms: DECIDES.as_millis() as u32, ..Default::default() }
-}
-
 /// What a proxy with `version` lacks; `None`: nothing.
-fn updates_since(book: &AuthStore, version: Option<u64>, reads_pages: bool) -> Option<FollowUsersResponse> {
+fn updates_since(book: &AuthStore, version: Option<u64>) -> Option<FollowUsersResponse> {
     if version == Some(book.version()) {
         return None;
     }
-    let changed = version.and_then(|version| book.changed_since(version));
-    let whole = changed.is_none();
-    if reads_pages {
-        let request = ReadUsersRequest { since: version.filter(|_| !whole), ..ReadUsersRequest::default() };
-        let page = book.page(&request, PAGE_BYTES);
-        let needs_pages = page.next.is_some();
-        let rows = if needs_pages { Vec::new() } else { page.rows };
-        return Some(FollowUsersResponse { version: book.version(), rows, whole, needs_pages, ..nothing() });
-    }
-    // Gate::Since0_7.
-    let rows = changed.map_or_else(|| book.rows(), |names| names.into_iter().map(|name| book.wire_row(name)).collect());
-    Some(FollowUsersResponse { version: book.version(), rows, whole, ..nothing() })
+    let whole = version.and_then(|version| book.changed_since(version)).is_none();
+    let request = ReadUsersRequest { since: version.filter(|_| !whole), ..ReadUsersRequest::default() };
+    let page = book.page(&request, PAGE_BYTES);
+    let needs_pages = page.next.is_some();
+    let rows = if needs_pages { Vec::new() } else { page.rows };
+    Some(FollowUsersResponse { version: book.version(), rows, whole, needs_pages, ..Default::default() })
 }
 
 /// Creates a new key for tokens when the last one is old.
@@ -247,7 +212,6 @@ pub async fn renew_keys(context: &PlacementContext, term: Term) {
             let since = state.users().token_keys().last().map_or(0, |key| key.since_ms);
             state.users().is_enabled() && world::unix_ms().saturating_sub(since) > KEY_LIFE.as_millis() as u64
         });
-        let is_due = is_due && !peer_credential::pins_token_key(context, term);
         if is_due && let Err(why) = commit(context, term, Change::TokenKey(random_key())).await {
             monitor.fail(&format!("{why:?}"));
         } else {
@@ -266,31 +230,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_than_a_page_is_sent_only_to_a_proxy_that_reads_no_pages() {
+    fn more_than_a_page_is_not_sent_in_one_response() {
         let mut book = AuthStore::default();
         book.apply(Change::TokenKey(TokenKey { secret: vec![7; PAGE_BYTES].into(), ..random_key() })).expect("done");
         for version in [None, Some(0)] {
-            let sent = |reads_pages| {
-                let update = updates_since(&book, version, reads_pages).expect("one change");
-                (update.needs_pages, update.rows.len(), update.whole)
-            };
-            assert_eq!([sent(true), sent(false)], [(true, 0, version.is_none()), (false, 1, version.is_none())]);
+            let update = updates_since(&book, version).expect("one change");
+            assert_eq!((update.needs_pages, update.rows.len(), update.whole), (true, 0, version.is_none()));
         }
     }
 
     #[test]
     fn who_follows_is_told_what_it_lacks() {
         let mut book = AuthStore::default();
-        assert!(
-            updates_since(&book, None, true).is_some_and(|updates| updates.whole),
-            "an empty state has to be sent, too"
-        );
-        assert_eq!(updates_since(&book, Some(0), true), None);
+        assert!(updates_since(&book, None).is_some_and(|updates| updates.whole), "an empty state has to be sent, too");
+        assert_eq!(updates_since(&book, Some(0)), None);
         book.apply(Change::TokenKey(random_key())).expect("done");
-        let update = updates_since(&book, Some(0), true).expect("one change");
+        let update = updates_since(&book, Some(0)).expect("one change");
         assert_eq!((update.version, update.rows.len(), update.whole), (1, 1, false));
         assert!(
-            updates_since(&book, Some(7), true).is_some_and(|updates| updates.whole),
+            updates_since(&book, Some(7)).is_some_and(|updates| updates.whole),
             "it has a version that does not exist"
         );
     }

@@ -15,9 +15,9 @@ pub struct Release {
 
 impl Release {
     /// The release of this program.
-    pub const CURRENT: Self = Self::new(0, 7);
+    pub const CURRENT: Self = Self::new(0, 8);
     /// The release before it, from which a rolling upgrade works.
-    pub const PREVIOUS: Self = Self::new(0, 6);
+    pub const PREVIOUS: Self = Self::new(0, 7);
 
     pub const fn new(major: u16, minor: u16) -> Self {
         Self { major, minor }
@@ -66,6 +66,8 @@ pub struct ClusterVersion(pub Release);
 impl ClusterVersion {
     /// The version of a cluster that this program creates, and the highest one that it supports.
     pub const CURRENT: Self = Self(Release::CURRENT);
+    /// The lowest version at which this program runs. It raises a lower one to this version when it starts, so it needs no older gate.
+    pub const PREVIOUS: Self = Self(Release::PREVIOUS);
     /// The version of a cluster that has not stored one, because a release up to 0.6 created it.
     pub const INITIAL: Self = Self(Release::new(0, 6));
 
@@ -89,12 +91,6 @@ impl ClusterVersion {
     }
 }
 
-impl Default for ClusterVersion {
-    fn default() -> Self {
-        Self::INITIAL
-    }
-}
-
 impl fmt::Display for ClusterVersion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(formatter)
@@ -105,14 +101,14 @@ impl fmt::Display for ClusterVersion {
 /// a comment, so that the next release can find and delete it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gate {
-    Since0_7,
+    Since0_8,
 }
 
 impl Gate {
     /// The first release that supports what is behind the gate.
     pub const fn release(self) -> Release {
         match self {
-            Self::Since0_7 => Release::new(0, 7),
+            Self::Since0_8 => Release::new(0, 8),
         }
     }
 }
@@ -155,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_gate_opens_with_the_version_of_its_release() {
-        assert!(!ClusterVersion::INITIAL.allows(Gate::Since0_7));
-        assert!(ClusterVersion::CURRENT.allows(Gate::Since0_7));
+        assert!(!ClusterVersion::PREVIOUS.allows(Gate::Since0_8));
+        assert!(ClusterVersion::CURRENT.allows(Gate::Since0_8));
     }
 }

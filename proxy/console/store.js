@@ -14,7 +14,7 @@ import { ago, count, counted, duration, percent, size, visible } from "./text.js
 // Slow requests and events that are shown here.
 const ROWS = 5;
 
-// The admin API lists an eviction of leaders as this label.
+// Gate::Since0_8: a placement leader of 0.7.0 lists an eviction of leaders only as this label.
 const EVICTION = "evict-leaders=true";
 
 /** @param {string} id */
@@ -39,7 +39,7 @@ export function showStore(id) {
 export const labelsOf = ({ store }) => (store.labels || []).map(({ key, value = "" }) => visible(`${key}=${value}`)).sort();
 
 /** @param {StoreState} store */
-const isEvicting = (store) => labelsOf(store).includes(EVICTION);
+const isEvicting = (store) => store.evicts_leaders ?? labelsOf(store).includes(EVICTION);
 
 /** Until its regions have elected other leaders, placement counts them for a store that is down. @param {StoreState} store */
 export const leadersOf = (store) => (store.state === "up" && store.leaders) || 0;

@@ -136,7 +136,8 @@ impl DataDir {
         let identity = DataDirIdentity::read(path)?;
         let needed = if identity.is_some() { free_space::RESTART } else { free_space::STORE.puts };
         check_space(path, space.available, needed)?;
-        let version = SavedVersion::new(identity.as_ref().map(DataDirIdentity::version).unwrap_or_default());
+        let saved = identity.as_ref().map(DataDirIdentity::version).unwrap_or_default();
+        let version = SavedVersion::new(saved.merged(VersionState::default()));
         Ok(Self { path: path.to_owned(), identity, version, _reserve: None, _lock: lock })
     }
 
@@ -184,18 +185,20 @@ impl DataDir {
         Ok(())
     }
 
-    /// Checks that the directory belongs to this process, and saves whatever the directory's identity did not include yet. Adds
-    /// checksums to the files of an older release.
+    /// Checks that the directory belongs to this process, and saves whatever the directory's identity did not include yet. Closes
+    /// the directory to releases before the previous one (decision 0037), and adds checksums to their files.
     pub fn claim(&mut self, claim: IdentityClaim) -> Result<&DataDirIdentity, DataDirError> {
         let identity = match &self.identity {
             Some(known) => known.admit(claim, &self.path)?,
             None => DataDirIdentity::first(claim)?,
         };
+        let version = self.version.lock();
+        let identity = identity.with_version(*version);
         if self.identity.as_ref() != Some(&identity) || identity::lacks_checksum(&self.path, IDENTITY_FILE)? {
-            let version = self.version.lock();
-            identity.clone().with_version(*version).write(&self.path).map_err(|source| self.unwritable(source))?;
+            identity.write(&self.path).map_err(|source| self.unwritable(source))?;
             info!(folder = %self.path.display(), file = IDENTITY_FILE, "wrote the identity of the data directory");
         }
+        drop(version);
         if identity::lacks_checksum(&self.path, members::MEMBERS_FILE)?
             && let Some(known_cluster) = members::load(&self.path)?
         {

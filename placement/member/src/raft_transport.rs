@@ -169,19 +169,21 @@ mod tests {
     async fn the_rise_ends_the_calls_of_the_previous_release_but_not_those_of_its_commands() {
         const RAFT: &str = "/braid.Raft/Stream";
         let transport = RaftTransport::within_process(ClusterId(1));
-        let call = async |path, release| refusal(&transport, path, release, Body::empty()).await;
-        assert_eq!((call(RAFT, None).await, call(RAFT, Some("0.8.0")).await), (None, None));
-        assert!(call(RAFT, Some("0.9.0")).await.is_some_and(|why| why.contains("runs braid 0.9")));
+        let [previous, current, next, later] = [0, 1, 2, 3].map(|step| format!("0.{}", Release::PREVIOUS.minor + step));
+        let call = async |path: &str, release: Option<&str>| refusal(&transport, path, release, Body::empty()).await;
+        assert_eq!((call(RAFT, Some(&previous)).await, call(RAFT, Some(&next)).await), (None, None));
+        assert!(call(RAFT, Some(&later)).await.is_some_and(|why| why.contains(&format!("runs braid {later}"))));
+        assert!(call(RAFT, None).await.is_some_and(|why| why.contains("runs braid 0.6 or older")));
         let endless = || Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
-        let mut old_stream = Box::pin(refusal(&transport, RAFT, None, endless()));
-        let mut new_stream = Box::pin(refusal(&transport, RAFT, Some("0.7.0"), endless()));
+        let mut old_stream = Box::pin(refusal(&transport, RAFT, Some(&previous), endless()));
+        let mut new_stream = Box::pin(refusal(&transport, RAFT, Some(&current), endless()));
         assert_eq!(((&mut old_stream).now_or_never(), (&mut new_stream).now_or_never()), (None, None));
 
         transport.versions.observe(VersionState::at(ClusterVersion::CURRENT));
         assert_eq!((old_stream.now_or_never(), new_stream.now_or_never()), (Some(None), None));
-        assert!(call(RAFT, None).await.is_some_and(|why| why.contains("runs braid 0.6 or older")));
+        assert!(call(RAFT, Some(&previous)).await.is_some_and(|why| why.contains(&format!("runs braid {previous}"))));
         for path in ["/braid.Admin/Health", "/braid.Placement/RegisterStore", "/metrics"] {
-            assert_eq!(call(path, None).await, None, "{path}");
+            assert_eq!(call(path, Some(&previous)).await, None, "{path}");
         }
     }
 }

@@ -108,7 +108,7 @@ pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest
         match placement.register_store(request.clone(), begun + ATTEMPT_TIMEOUT).await {
             Ok(answer) if answer.failed.is_empty() => {
                 let header = answer.header.unwrap_or_default();
-                release_check::after_answer(&header, placement.endpoints()).await?;
+                release_check::after_answer(&header)?;
                 let cluster_id = ClusterId(header.cluster_id);
                 return Ok(StoreRegistration { cluster_id, store_id: StoreId(answer.store_id) });
             }
@@ -179,7 +179,7 @@ pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
             Some(cluster) => {
                 placement.set_cluster_id(cluster);
                 if cluster == leads {
-                    release_check::after_answer(&header, placement.endpoints()).await?;
+                    release_check::after_answer(&header)?;
                     placement.generations().observe(Generation(header.generation));
                     placement.versions().observe(VersionState::of_header(&header));
                     return Ok(cluster);

@@ -1,41 +1,35 @@
-//! Keeps a starting process out of a cluster whose release is not a neighbour of its own. Older clusters do not refuse anybody, so the
-//! newer process has to check.
+//! Keeps a starting process out of a running cluster whose version does not admit its release. The process checks that itself, before it
+//! closes its data directory to older releases (decision 0037).
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use braid_common::pool::{PeerChannel, PoolPeer};
+use braid_common::pool::PoolPeer;
 use braid_common::version_tracker::{PeerRelease, VersionState};
-use braid_control::pb::StoreListRequest;
-use braid_control::pb::admin_client::AdminClient;
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::election_timing::plus_round_trips;
-use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::placement_client::PlacementClient;
-use braid_proto::pb::{MemberRequest, PlacementHeader, StatusRequest};
+use braid_proto::pb::{PlacementHeader, StatusRequest};
 use futures::future::join_all;
 
 use crate::data_dir::identity::DataDirIdentity;
 use crate::data_dir::members;
 
-/// Time limit for a member's answers. Members that are gone must not delay a start for long.
+/// Time limit for a member's answer. Members that are gone must not delay a start for long.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the member at an address says.
+/// What a member of placement says.
 struct Answer {
-    address: String,
+    /// The member, for messages.
+    who: String,
     header: PlacementHeader,
-    release: PeerRelease,
-    /// The stores that run, if the member is a leader of 0.6, which admits stores of any release (`Gate::Since0_7`).
-    stores: Vec<RunningStore>,
 }
 
-struct RunningStore {
-    id: StoreId,
-    name: String,
-    release: Release,
+impl Answer {
+    fn release(&self) -> PeerRelease {
+        PeerRelease::from_wire(self.header.release)
+    }
 }
 
 /// Checks the members at `addresses`, and those that `data_dir` remembers. Only reads the directory, so it can precede opening it.
@@ -52,70 +46,46 @@ pub async fn before_start(mut addresses: Vec<String>, data_dir: &Path) -> Result
     }
     addresses.sort();
     addresses.dedup();
-    let (cluster, store) = identity.map_or((None, None), |identity| (identity.cluster_id(), identity.store_id()));
-    check(addresses, cluster, store).await
-}
-
-/// Checks the cluster whose leader has answered with `header`. That leader may have started after this process.
-pub async fn after_answer(header: &PlacementHeader, addresses: Vec<String>) -> Result<()> {
-    judge_version(header)?;
-    match PeerRelease::from_wire(header.release) {
-        PeerRelease::Exactly(_) => Ok(()),
-        // Once `Gate::Since0_7` is deleted, such a leader is too old without further questions.
-        PeerRelease::AtMost(_) => check(addresses, Some(ClusterId(header.cluster_id)), None).await,
-    }
-}
-
-/// Checks those members at `addresses` that answer, and belong to `cluster` if that is known. The process's `own` store may still count
-/// as running its previous release.
-async fn check(addresses: Vec<String>, cluster: Option<ClusterId>, own: Option<StoreId>) -> Result<()> {
+    let cluster = identity.and_then(|identity| identity.cluster_id());
     let asked = addresses.into_iter().map(|address| tokio::time::timeout(plus_round_trips(TIMEOUT), ask(address)));
     let mut answers: Vec<Answer> = join_all(asked).await.into_iter().flatten().flatten().collect();
     answers.retain(|answer| cluster.is_none_or(|cluster| cluster.0 == answer.header.cluster_id));
-    answers.iter_mut().for_each(|answer| answer.stores.retain(|store| Some(store.id) != own));
     judge(&answers)
+}
+
+/// Checks the cluster whose leader has answered with `header`. That leader may have started after this process.
+pub fn after_answer(header: &PlacementHeader) -> Result<()> {
+    judge(&[Answer { who: "the placement leader".to_owned(), header: header.clone() }])
 }
 
 async fn ask(address: String) -> Option<Answer> {
     let channel = PoolPeer::at(&address).connect().await.ok()?;
-    let header = PlacementClient::new(channel.clone()).get_status(StatusRequest {}).await.ok()?.into_inner().header?;
-    let release = match PeerRelease::from_wire(header.release) {
-        exact @ PeerRelease::Exactly(_) => exact,
-        PeerRelease::AtMost(_) => {
-            let request = MemberRequest { cluster_id: header.cluster_id };
-            PeerRelease::of_member(MembersClient::new(channel.clone()).get_member(request).await.ok()?.get_ref())
-        }
-    };
-    let admits_any_store = !header.refused && release == PeerRelease::Exactly(ClusterVersion::INITIAL.0);
-    let stores = if admits_any_store { running_stores(channel).await? } else { Vec::new() };
-    Some(Answer { address, header, release, stores })
-}
-
-async fn running_stores(channel: PeerChannel) -> Option<Vec<RunningStore>> {
-    let listed = AdminClient::new(channel).store_list(StoreListRequest {}).await.ok()?.into_inner().stores;
-    let running = listed.into_iter().filter(|state| state.state == "up").filter_map(|state| {
-        let store = state.store?;
-        Some(RunningStore { id: StoreId(store.id), name: state.name, release: Release::parse(&store.version)? })
-    });
-    Some(running.collect())
+    let header = PlacementClient::new(channel).get_status(StatusRequest {}).await.ok()?.into_inner().header?;
+    Some(Answer { who: format!("the placement member at {address}"), header })
 }
 
 fn judge(answers: &[Answer]) -> Result<()> {
+    let (current, previous) = (Release::CURRENT, Release::PREVIOUS);
     answers.iter().try_for_each(|answer| judge_version(&answer.header))?;
     // Such a leader refuses members that are too old, so they are no reason to stay away.
-    if answers.iter().any(|answer| !answer.header.refused && answer.release.newest() >= Release::CURRENT) {
+    if answers.iter().any(|answer| !answer.header.refused && answer.release().newest() >= current) {
         return Ok(());
     }
-    let members = answers.iter().map(|it| (format!("the placement member at {}", it.address), it.release));
-    let stores = answers.iter().flat_map(|answer| &answer.stores);
-    let stores = stores.map(|it| (format!("store {}", it.id.with_name(&it.name)), PeerRelease::Exactly(it.release)));
-    if let Some((who, release)) = members.chain(stores).find(|(_, release)| release.newest() < Release::PREVIOUS) {
+    if let Some(old) = answers.iter().find(|answer| answer.release().newest() < previous) {
         bail!(
-            "{who} runs braid {release}, and this process runs {current}, but only neighbouring releases \
-             run together: upgrade the cluster one release at a time to {previous} first, or stop all of its processes and then start \
-             them with {current}",
-            current = Release::CURRENT,
-            previous = Release::PREVIOUS
+            "{} runs braid {}, and this process runs {current}, but only neighbouring releases run together: upgrade the cluster one \
+             release at a time to {previous} first, or stop all of its processes and then start them with {current}",
+            old.who,
+            old.release()
+        );
+    }
+    // A member may lag, or have no state yet, so the highest version counts.
+    let of_previous = answers.iter().filter(|answer| answer.release().newest() == previous);
+    let stated = of_previous.filter_map(|answer| Release::from_wire(answer.header.cluster_version)).max();
+    if let Some(version) = stated.filter(|version| *version < previous) {
+        bail!(
+            "the cluster runs braid {previous}, but its cluster version is still {version}, which does not admit braid {current}: start \
+             this process with {previous} and run `braid admin upgrade finalize`, or stop all processes and then start them with {current}"
         );
     }
     Ok(())
@@ -134,37 +104,42 @@ fn judge_version(header: &PlacementHeader) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn member(minor: u16, leads: bool) -> Answer {
-        let header = PlacementHeader { refused: !leads, ..PlacementHeader::default() };
-        let release = PeerRelease::Exactly(Release::new(0, minor));
-        Answer { address: format!("n{minor}:2380"), header, release, stores: Vec::new() }
+    const CURRENT: u16 = Release::CURRENT.minor;
+    const PREVIOUS: u16 = CURRENT - 1;
+    const SKIPPED: u16 = CURRENT - 2;
+
+    /// A member that runs the release `minor`, and states the cluster version `version`; 0: none.
+    fn member(minor: u16, version: u16, leads: bool) -> Answer {
+        let [release, cluster_version] = [minor, version].map(|minor| Release::new(0, minor).to_wire());
+        let header = PlacementHeader { refused: !leads, release, cluster_version, ..PlacementHeader::default() };
+        Answer { who: format!("n{minor}"), header }
     }
 
     #[test]
     fn a_process_stays_out_of_a_cluster_with_a_member_that_is_too_old() {
+        let old = |leads| member(SKIPPED, SKIPPED, leads);
         judge(&[]).expect("a stopped cluster of any release can be started");
-        judge(&[member(6, true), member(7, false)]).expect("a rolling upgrade");
-        let error = judge(&[member(6, true), member(5, false)]).expect_err("a release was skipped").to_string();
-        assert!(error.starts_with("the placement member at n5:2380 runs braid 0.5,"), "{error}");
-        judge(&[member(7, false), member(5, true)]).expect_err("the leader refuses nobody");
-        judge(&[member(7, true), member(5, false)]).expect("the leader refuses the old member");
+        judge(&[member(PREVIOUS, PREVIOUS, true), member(CURRENT, PREVIOUS, false)]).expect("a rolling upgrade");
+        let error = judge(&[member(PREVIOUS, SKIPPED, true), old(false)]).expect_err("a release was skipped");
+        assert!(error.to_string().starts_with(&format!("n{SKIPPED} runs braid 0.{SKIPPED},")), "{error}");
+        judge(&[member(CURRENT, PREVIOUS, false), old(true)]).expect_err("the old member leads");
+        judge(&[member(CURRENT, PREVIOUS, true), old(false)]).expect("the leader refuses the old member");
     }
 
     #[test]
-    fn a_process_stays_out_of_a_cluster_whose_leader_has_admitted_a_store_that_is_too_old() {
-        let store = |minor| RunningStore { id: StoreId(4), name: "d".to_owned(), release: Release::new(0, minor) };
-        judge(&[Answer { stores: vec![store(6)], ..member(6, true) }]).expect("a rolling upgrade");
-        let error = judge(&[Answer { stores: vec![store(5)], ..member(6, true) }]).expect_err("it was forgotten");
-        assert!(error.to_string().starts_with("store d (s4) runs braid 0.5,"), "{error}");
+    fn a_process_stays_out_of_a_cluster_whose_last_upgrade_is_not_finalized() {
+        let unfinalized = |leads| member(PREVIOUS, SKIPPED, leads);
+        let error = judge(&[unfinalized(true), member(CURRENT, PREVIOUS, false)]).expect_err("it is not admitted");
+        assert!(error.to_string().contains("run `braid admin upgrade finalize`"), "{error}");
+        judge(&[unfinalized(false), member(PREVIOUS, PREVIOUS, true)]).expect("one member lags");
+        judge(&[member(PREVIOUS, 0, false)]).expect("the cluster is being founded");
     }
 
     #[test]
     fn a_process_stays_out_of_a_cluster_whose_version_is_above_its_release() {
-        let mut newer = member(8, true);
-        newer.header.cluster_version = Release::CURRENT.to_wire();
-        judge(std::slice::from_ref(&newer)).expect("a rolling downgrade");
-        newer.header.cluster_version = Release::new(0, 8).to_wire();
-        let error = judge(&[newer]).expect_err("the version has risen").to_string();
-        assert!(error.ends_with("start it with braid 0.8"), "{error}");
+        let next = CURRENT + 1;
+        judge(&[member(next, CURRENT, true)]).expect("a rolling downgrade");
+        let error = judge(&[member(next, next, true)]).expect_err("the version has risen").to_string();
+        assert!(error.ends_with(&format!("start it with braid 0.{next}")), "{error}");
     }
 }

@@ -1,8 +1,7 @@
 //! What an administrator's order would do, and its risks. This is the only place that judges orders: commands and the console print the
 //! result.
 //!
-//! The input is the lists that the admin service shows, not the planner's own map. `Gate::Since0_7`: so `braid admin` can fetch the lists
-//! from a placement leader of 0.6.0, which has no dry run, and apply the same rules.
+//! The input is the lists that the admin service shows, not the planner's own map.
 
 use std::collections::BTreeMap;
 
@@ -142,11 +141,8 @@ impl ClusterLists {
             && !report.catching_up.contains(&peer.id)
     }
 
-    /// `Gate::Since0_7`: a leader of 0.6 places replicas by the labels alone, and sends no location.
     fn location(&self, id: StoreId) -> Labels {
-        let Some(state) = self.stores.get(&id) else { return Labels::new() };
-        let own = state.store.as_ref().map(|store| &store.labels).filter(|_| state.location.is_empty());
-        own.unwrap_or(&state.location).clone().into_iter().collect()
+        self.stores.get(&id).map(|state| state.location.clone().into_iter().collect()).unwrap_or_default()
     }
 
     /// A map without regions, in which the stores have their locations.

@@ -29,7 +29,7 @@ pub fn destination_of(report: &FollowingBackup) -> &str {
 }
 
 pub fn on_report(expected: &mut Vec<ExpectedBackup>, report: &FollowingBackup, now_ms: u64) {
-    // Gate::Since0_7.
+    // Gate::Since0_8.
     if report.ended {
         return;
     }

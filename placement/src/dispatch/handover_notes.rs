@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use braid_control::pb::ChangeNotes;
 use braid_control::pb::placement_command::Op;
 use braid_planner::handover_notes::{self, HandoverNote};
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::{RegionId, StoreId, Term};
 
 use super::OperatorDispatcher;
@@ -31,10 +30,7 @@ impl OperatorDispatcher {
 
     /// The change after which `state` has the notes that hold now; `None` if it has them.
     fn unsaved_notes(&self, state: &PlacementState) -> Option<ChangeNotes> {
-        let (stored, mut wanted) = (state.notes(), self.ready.then(|| handover_notes::write(&self.planner))?);
-        if !state.cluster_version().allows(Gate::Since0_7) {
-            wanted.retain(|note| !matches!(note, HandoverNote::Mismatch { .. } | HandoverNote::PreSplit { .. }));
-        }
+        let (stored, wanted) = (state.notes(), self.ready.then(|| handover_notes::write(&self.planner))?);
         (wanted != *stored).then(|| ChangeNotes {
             added: wanted.difference(stored).map(HandoverNote::to_stored).collect(),
             removed: stored.difference(&wanted).map(HandoverNote::to_stored).collect(),

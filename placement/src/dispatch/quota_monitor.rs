@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use braid_control::pb::HistoryHold;
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::Term;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::quota::State;
@@ -17,7 +16,6 @@ use tokio::time::Instant;
 use crate::backup_state;
 use crate::context::{LeaderCache, PlacementContext};
 use crate::event_log::{ClusterEventLog, event};
-use crate::quotas::ClusterPhase;
 
 /// What was published in this term. The recorder cannot delete series, so they are set to 0 when a quota or the term ends.
 #[derive(Default)]
@@ -30,9 +28,7 @@ pub struct QuotaMonitor {
 pub fn update(context: &PlacementContext, leader_cache: &mut LeaderCache) {
     let LeaderCache { quotas, dispatch, .. } = leader_cache;
     context.replica.read(|state| {
-        let has_old_stores = !state.cluster_version().allows(Gate::Since0_7);
-        let phase = ClusterPhase { has_old_stores, is_filling: state.closed_by().restore };
-        quotas.update(state.quotas(), dispatch.planner().map(), phase, Instant::now());
+        quotas.update(state.quotas(), dispatch.planner().map(), state.closed_by().restore, Instant::now());
     });
 }
 

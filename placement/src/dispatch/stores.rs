@@ -7,7 +7,6 @@ use braid_planner::failure_domains::Labels;
 use braid_planner::locations::Machines;
 use braid_planner::replaced_stores::{NamedStore, ReplacedStores};
 use braid_planner::{Operator, PlanOrigin, SchedulerKind, StoreRemovalState, StoreView};
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;
 
@@ -24,12 +23,9 @@ impl OperatorDispatcher {
         let emptied = member_list::stores_to_empty(state);
         let labelled = state.present_stores().map(|record| (record.store.peer_addr.as_str(), record.labels()));
         self.machines = Machines::new(&self.settings.location_labels, self.aliases.clone(), labelled);
-        // A leader of 0.6 knows only the operator's labels, and would move the replicas back.
-        let uses_machines = state.cluster_version().allows(Gate::Since0_7);
-        self.planner.map_mut().holds_partial_labels = !uses_machines;
         state.stores().for_each(|record| {
             let shall_hold_nothing = emptied.contains(&StoreId(record.store.id));
-            let labels = if uses_machines { self.location_of(record) } else { record.labels() };
+            let labels = self.location_of(record);
             self.sync_store(record, labels, liveness, shall_hold_nothing, now);
         });
         self.planner.map_mut().weigh();

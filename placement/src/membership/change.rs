@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use braid_common::version_tracker::PeerRelease;
-use braid_control::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::alarm::UNFINISHED_MOVE;
 use braid_control::pb::placement_command::Op;
 use braid_proto::election_timing;
 use braid_proto::error::{self, EtcdStatus};
@@ -89,9 +89,6 @@ pub async fn change(
         Some(Change::Update(update)) => move_to(context, term, update).await?,
         Some(Change::Keep(id)) => cancel_removal(context, term, id).await?,
         Some(Change::SetRestoring(is_restoring)) => set_restoring(context, term, is_restoring).await?,
-        // Gate::Since0_7: proxies use these two until they hear that the version has risen.
-        Some(Change::Raise(OLD_RESTORE_ALARM)) => set_restoring(context, term, true).await?,
-        Some(Change::Lower(OLD_RESTORE_ALARM)) => set_restoring(context, term, false).await?,
         Some(Change::Raise(alarm)) => raise(context, term, alarm).await?,
         Some(Change::Lower(meant)) => lower(context, term, meant).await?,
         None => {
@@ -420,7 +417,7 @@ async fn promote(
         let why = match (says, in_sync()) {
             (Err(why), _) => why,
             (Ok(says), Some(peer)) if says.peer_id == peer => match missing_data(context, term, member) {
-                None => break (peer, PeerRelease::of_member(&says)),
+                None => break (peer, PeerRelease::from_wire(says.release)),
                 Some(why) => why,
             },
             (Ok(_), _) => "it does not have the placement log yet".to_owned(),

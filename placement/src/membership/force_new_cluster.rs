@@ -26,7 +26,6 @@ use braid_control::pb::user_change::Change as AuthChange;
 use braid_control::pb::{AllocateIds, Compact, HoldPeers, OpenWindow, UserChange};
 use braid_control::{alarm, loss};
 use braid_host::{Host, PeerHandle, RECOVERY_JUMP};
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::{JoinRequest, MemberList, MemberResponse, RegionEpoch};
@@ -402,8 +401,8 @@ fn compensation_ops(state: &PlacementState, epoch: u64, unix_ms: u64) -> Vec<Op>
     let compact = (!state.closed_by().restore).then_some(Op::Compact(Compact { revision: end }));
     // The lost entries may have revoked tokens, and have assigned auth revisions that tokens carry.
     let change = Some(AuthChange::VoidTokens(loss::next_auth_revision(state.users().revision(), unix_ms)));
-    let void = state.cluster_version().allows(Gate::Since0_7).then_some(Op::ChangeUsers(UserChange { change }));
-    [Op::OpenWindow(open), Op::AllocateIds(skip)].into_iter().chain(compact).chain(void).chain(hold).collect()
+    let void = Op::ChangeUsers(UserChange { change });
+    [Op::OpenWindow(open), Op::AllocateIds(skip)].into_iter().chain(compact).chain([void]).chain(hold).collect()
 }
 
 fn keep_only(member_list: &mut MemberList, member: u64) {

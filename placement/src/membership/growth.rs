@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use braid_planner::failure_domains::HOST;
 use braid_planner::{RegionMap, StoreView};
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::Term;
 use braid_proto::pb::{ListedMember, MemberList};
 use tokio::time::sleep;
@@ -51,9 +50,8 @@ pub enum GrowthObstacle {
 pub async fn run(context: &PlacementContext, term: Term) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let read = |state: &PlacementState| (is_allowed(state), stored(state.member_list()));
-        let (is_allowed, before) = context.replica.read(read);
-        if !is_allowed || next(context, term) == before {
+        let before = context.replica.read(|state| stored(state.member_list()));
+        if next(context, term) == before {
             continue;
         }
         let changed = change::edit(context, term, |member_list| {
@@ -67,17 +65,12 @@ pub async fn run(context: &PlacementContext, term: Term) {
     }
 }
 
-/// Whether the replication factor follows growth yet.
-pub fn is_allowed(state: &PlacementState) -> bool {
-    state.cluster_version().allows(Gate::Since0_7)
-}
-
 /// Whether this member's `--replicas` should bind later leaders too. Members that are added later rarely get the flag.
 pub fn fixes_replicas(context: &PlacementContext) -> bool {
-    context.setup.has_replicas_flag && context.replicas_max < REPLICAS_OF_FIVE && context.replica.read(is_allowed)
+    context.setup.has_replicas_flag && context.replicas_max < REPLICAS_OF_FIVE
 }
 
-/// The rise of the default that is due, or will be once [`is_allowed`].
+/// The rise of the default that is due.
 pub fn pending(context: &PlacementContext, dispatch: &OperatorDispatcher) -> Option<PendingGrowth> {
     let (replicas, current) = context.replica.read(|state| {
         let list = state.member_list();

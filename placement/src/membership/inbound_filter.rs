@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_host::{ByteRateLimiter, Inbound};
 use braid_proto::pb::{RaftFrame, RaftMessage};
-use parking_lot::Mutex;
 
 /// No message passes.
 const CLOSED: u64 = 0;
@@ -22,15 +21,13 @@ pub struct InboundFilter {
     inner: Arc<dyn Inbound>,
     /// The peer whose messages pass, or [`CLOSED`].
     admits: AtomicU64,
-    /// Members whose release is too old. Needed only until `Gate::Since0_7`.
-    ignored: Mutex<Vec<u64>>,
 }
 
 impl InboundFilter {
     /// A closed gate in front of `inner`.
     pub fn new(inner: Arc<dyn Inbound>) -> Self {
         metrics::gauge!(TAKES_PART).set(0.0);
-        Self { inner, admits: AtomicU64::new(CLOSED), ignored: Mutex::default() }
+        Self { inner, admits: AtomicU64::new(CLOSED) }
     }
 
     /// The member takes part as this peer, whose messages pass.
@@ -45,17 +42,12 @@ impl InboundFilter {
         metrics::gauge!(TAKES_PART).set(0.0);
     }
 
-    /// From now on, nothing passes that these members send.
-    pub fn ignore(&self, members: Vec<u64>) {
-        *self.ignored.lock() = members;
-    }
-
     /// Removes the messages that may not pass. Returns whether the frame may pass.
     fn passes(&self, frame: &mut RaftFrame) -> bool {
         let admits = self.admits.load(Ordering::Acquire);
         let for_it = |message: &RaftMessage| message.to.is_some_and(|to| to.id == admits);
         frame.messages.retain(for_it);
-        admits != CLOSED && !self.ignored.lock().contains(&frame.from_host)
+        admits != CLOSED
     }
 }
 
@@ -87,6 +79,7 @@ impl Inbound for InboundFilter {
 #[cfg(test)]
 mod tests {
     use braid_proto::pb::Peer;
+    use parking_lot::Mutex;
 
     use super::*;
 

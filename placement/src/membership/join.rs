@@ -80,7 +80,7 @@ pub async fn join(context: &PlacementContext, term: Term, request: JoinRequest, 
     let member = StoreId(request.member_id);
     let Some(handle) = context.peer() else { return waits("the placement group is not bootstrapped".to_owned()) };
     let _one_at_a_time = context.joining.lock().await;
-    if let Some(why) = release_refusal(context, &request, release).await {
+    if let Some(why) = release.refusal(&format!("member {}", request.name), context.cluster_version()) {
         context.record_refusal(term, &why);
         return waits(why);
     }
@@ -127,22 +127,6 @@ pub async fn join(context: &PlacementContext, term: Term, request: JoinRequest, 
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
-}
-
-/// Why the member must not join with its release.
-async fn release_refusal(
-    context: &PlacementContext,
-    request: &JoinRequest,
-    mut release: PeerRelease,
-) -> Option<String> {
-    let listed = context.replica.read(|state| state.listed_member(request.member_id).cloned());
-    // A new member is asked before its name is stored, because only its answer tells 0.6 from older releases (`Gate::Since0_7`).
-    if let Some(new) = listed.filter(|member| member.name.is_empty() && release == PeerRelease::UNSTATED) {
-        let peer_addr = new.peer_urls.first().map_or("", |url| address(url)).to_owned();
-        let says = context.member_client.get_status(&MemberConfig { id: new.id, name: new.name, peer_addr }).await;
-        release = says.map_or(release, |says| PeerRelease::of_member(&says));
-    }
-    release.refusal(&format!("member {}", request.name), context.cluster_version())
 }
 
 /// Looks a member up in the member list, and stores its name at its first start. Returns a response if the member may not join now.

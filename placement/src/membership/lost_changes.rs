@@ -116,7 +116,7 @@ mod tests {
             state.apply(change);
             assert_eq!(lost(&summarize(&state, 1), &before, None), ["other settings of schedulers or stores"]);
         }
-        let of_0_6_0 = crc32c_append(0, b"hot\nquota \"/a/\"=0\n1:evict-leaders=true");
-        assert_eq!(summarize(&state, 1).settings_checksum, of_0_6_0);
+        let of_previous_release = crc32c_append(0, b"hot\nquota \"/a/\"=0\n1:evict-leaders=true");
+        assert_eq!(summarize(&state, 1).settings_checksum, of_previous_release);
     }
 }

@@ -184,7 +184,7 @@ mod tests {
         fs::write(&path, StoredMember { token: 11, ..Default::default() }.encode_to_vec()).expect("written");
         open(dir.path(), 12).mark_used().expect("written");
         let mut bytes = fs::read(&path).expect("it exists");
-        assert_eq!(StoredMember::decode(&bytes[..]).expect("the previous release reads it").token, 11);
+        assert_eq!(StoredMember::decode(&bytes[..]).expect("the checksum is an unknown field").token, 11);
         *bytes.last_mut().expect("it is not empty") ^= 1;
         for damaged in [bytes, Vec::new()] {
             fs::write(&path, damaged).expect("written");

@@ -11,7 +11,7 @@ struct Leader {
     tracker: QuotaTracker,
     planner: Planner,
     limits: BTreeMap<Bytes, u64>,
-    phase: ClusterPhase,
+    is_filling: bool,
     /// Whether the stores have reclaimed the prefix before they measure it.
     is_reclaimed: bool,
     now: Instant,
@@ -21,8 +21,8 @@ impl Leader {
     /// Regions 1 and 2 meet within the prefix. Each is led by the store with its id.
     fn new() -> Self {
         let (now, planner) = (Instant::now(), Planner::new(PlannerConfig::default(), Vec::new()).unwrap());
-        let (tracker, limits, phase) = (QuotaTracker::new(now), BTreeMap::new(), ClusterPhase::default());
-        let mut leader = Self { tracker, planner, limits, phase, is_reclaimed: true, now };
+        let (tracker, limits) = (QuotaTracker::new(now), BTreeMap::new());
+        let mut leader = Self { tracker, planner, limits, is_filling: false, is_reclaimed: true, now };
         leader.lead(1, (1, 1), 1, "/a".."/b/m");
         leader.lead(2, (1, 1), 2, "/b/m".."/c");
         leader.set_limit(100);
@@ -53,7 +53,7 @@ impl Leader {
     }
 
     fn update(&mut self) -> (u64, State) {
-        self.tracker.update(&self.limits, self.planner.map(), self.phase, self.now);
+        self.tracker.update(&self.limits, self.planner.map(), self.is_filling, self.now);
         let quota = self.tracker.quotas().last().expect("a quota");
         (quota.used_bytes, quota.state())
     }
@@ -84,18 +84,14 @@ fn a_prefix_is_blocked_only_by_reclaimed_measurements_or_from_twice_its_limit() 
     assert!(leader.tracker.at_limit.is_empty());
     leader.is_reclaimed = false;
     assert_eq!(leader.measure(2, (1, 1), 150), (200, State::Blocked));
-
-    let mut leader = Leader::new();
-    (leader.is_reclaimed, leader.phase.has_old_stores) = (false, true);
-    assert_eq!(leader.measure(1, (1, 1), 100).1, State::Blocked, "such stores report no reclamation");
 }
 
 #[test]
 fn history_that_a_restore_has_replayed_blocks_nothing() {
     let mut leader = Leader::new();
-    (leader.is_reclaimed, leader.phase.is_filling) = (false, true);
+    (leader.is_reclaimed, leader.is_filling) = (false, true);
     leader.update();
-    leader.phase.is_filling = false;
+    leader.is_filling = false;
     leader.measure(1, (1, 1), 0);
     assert_eq!(leader.measure(2, (1, 1), 900).1, State::NearlyFull);
     assert_eq!(leader.measure(2, (1, 1), 40).1, State::Ok);

@@ -222,8 +222,7 @@ impl Admin for AdminService {
             context.resync(term);
             let leader_cache = context.leader_cache(term);
             let mut found = balance::balance(&leader_cache.dispatch, &context.setup.paused);
-            if context.replica.read(growth::is_allowed)
-                && let Some(growth) = growth::pending_replicas(context, &leader_cache.dispatch)
+            if let Some(growth) = growth::pending_replicas(context, &leader_cache.dispatch)
                 && growth.obstacle != Some(GrowthObstacle::Unavailable)
             {
                 found.balanced &= growth.obstacle.is_some();
@@ -311,8 +310,7 @@ impl Admin for AdminService {
         _: Request<UpgradeStatusRequest>,
     ) -> Result<Response<UpgradeStatusResponse>, Status> {
         answer!(self, UpgradeStatusResponse, |context, term, answer| {
-            let status = upgrade::status(context, term).await;
-            answer.status = Some(UpgradeStatus { moves: tolerance::moves_after_rise(context, term), ..status });
+            answer.status = Some(upgrade::status(context, term).await);
         })
     }
 

@@ -7,7 +7,6 @@ use braid_control::pb::{
     CheckpointRestoreRequest, CheckpointRestoreResponse, DestinationHoldRequest, DestinationHoldResponse, HistoryHold,
     HistoryHolds, HoldHistoryRequest, HoldHistoryResponse, MetadataContent, RestoreState, SetStandbyMetadata,
 };
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::Term;
 use braid_world::world;
 use tokio::time::Instant;
@@ -72,10 +71,7 @@ async fn close_for_restore(context: &PlacementContext, term: Term) -> Result<(),
 fn root_not_copied(error: AuthChangeError) -> Status {
     let why = match error {
         AuthChangeError::Judged(error) => error.message.to_owned(),
-        AuthChangeError::NotYet(why)
-        | AuthChangeError::Unconfirmed(why)
-        | AuthChangeError::NotDone(why)
-        | AuthChangeError::Unknown(why) => why,
+        AuthChangeError::NotYet(why) | AuthChangeError::NotDone(why) | AuthChangeError::Unknown(why) => why,
     };
     Status::unavailable(format!("braid: cannot enable authentication with the source's user root: {why}"))
 }
@@ -103,10 +99,7 @@ pub(super) async fn change_history_id(context: &PlacementContext, term: Term) ->
 
 /// Draws the secret for standbys if it is due. Before authentication is on, anyone could read it.
 async fn draw_standby_secret(context: &PlacementContext, term: Term) -> Result<(), String> {
-    let is_due = |state: &PlacementState| {
-        let is_allowed = state.cluster_version().allows(Gate::Since0_7);
-        is_allowed && state.users().is_enabled() && state.restore().standby_secret.is_empty()
-    };
+    let is_due = |state: &PlacementState| state.users().is_enabled() && state.restore().standby_secret.is_empty();
     if !context.replica.read(is_due) {
         return Ok(());
     }
@@ -121,9 +114,7 @@ async fn draw_standby_secret(context: &PlacementContext, term: Term) -> Result<(
 
 /// Stores a mark that covers `revision`, unless there is one.
 async fn mark(context: &PlacementContext, term: Term, revision: i64) -> Result<(), String> {
-    let is_due = |state: &PlacementState| {
-        state.cluster_version().allows(Gate::Since0_7) && !marks::covers(state.restore(), revision)
-    };
+    let is_due = |state: &PlacementState| !marks::covers(state.restore(), revision);
     if !context.replica.read(is_due) {
         return Ok(());
     }
@@ -140,10 +131,7 @@ fn apply(stored: &mut RestoreState, state: &PlacementState, change: Change) -> O
     match (change, stored.checkpoint.as_mut().filter(|_| state.closed_by().restore)) {
         (Change::Begin(new), None) => stored.checkpoint = Some(new),
         (Change::Begin(new), Some(checkpoint)) if checkpoint::is_unbound(checkpoint) => *checkpoint = new,
-        (Change::Advance(mut reported), Some(checkpoint)) if !checkpoint::is_unbound(checkpoint) => {
-            if !state.cluster_version().allows(Gate::Since0_7) {
-                (reported.metadata, reported.secret_digest) = Default::default();
-            }
+        (Change::Advance(reported), Some(checkpoint)) if !checkpoint::is_unbound(checkpoint) => {
             return checkpoint::advance_with_metadata(checkpoint, reported);
         }
         (Change::SkipRevisions(source), Some(checkpoint)) => checkpoint::skip_revisions(checkpoint, &source),

@@ -9,15 +9,13 @@ use braid_common::version_tracker::PeerRelease;
 use braid_control::pb::AdmitStore;
 use braid_control::pb::placement_command::Op;
 use braid_planner::map::RegionView;
-use braid_proto::cluster_version::{Gate, Release};
-use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::{ClusterId, Incarnation, RegionId, Revision, StoreId, Term};
 use braid_proto::length_limits::{NAME_BYTES_MAX, check_labels, check_length};
 use braid_proto::pb::placement_server::Placement;
 use braid_proto::pb::{
     AwaitDroppedRequest, AwaitDroppedResponse, CompactRequest, CompactResponse, PlacementHeader, ProxyHeartbeatRequest,
-    ProxyHeartbeatResponse, RaisedAlarm, RegisterStoreRequest, RegisterStoreResponse, RouteRequest, RouteResponse,
-    StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
+    ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest, RouteResponse, StatusRequest,
+    StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
 use braid_world::world;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -388,13 +386,7 @@ impl Placement for PlacementService {
         &self,
         request: Request<RegisterStoreRequest>,
     ) -> Result<Response<RegisterStoreResponse>, Status> {
-        // Until `Gate::Since0_7`, only its version string tells a store of 0.6 from an older one.
-        let release = match PeerRelease::of_request(&request) {
-            PeerRelease::UNSTATED => {
-                Release::parse(&request.get_ref().version).map_or(PeerRelease::UNSTATED, PeerRelease::Exactly)
-            }
-            stated => stated,
-        };
+        let release = PeerRelease::of_request(&request);
         let request = request.into_inner();
         let (header, term) = self.context.confirmed_header().await;
         let Some(term) = term else {
@@ -417,7 +409,7 @@ impl Placement for PlacementService {
         &self,
         request: Request<StoreHeartbeatRequest>,
     ) -> Result<Response<StoreHeartbeatResponse>, Status> {
-        let release = PeerRelease::of_request(&request).by_quotas(request.get_ref().quotas.is_some());
+        let release = PeerRelease::of_request(&request);
         let beat = request.into_inner();
         if beat.cluster_id == self.context.cluster_id.0 && Generation(beat.generation) > self.context.generation() {
             stale_member::confirm(&self.context, StoreId(beat.store_id), Generation(beat.generation)).await;
@@ -485,9 +477,7 @@ impl Placement for PlacementService {
         &self,
         request: Request<ProxyHeartbeatRequest>,
     ) -> Result<Response<ProxyHeartbeatResponse>, Status> {
-        // The last heartbeat of a proxy of 0.6.0 lacks `knows_quotas` (`Gate::Since0_7`).
-        let release = PeerRelease::of_request(&request)
-            .by_quotas(request.get_ref().knows_quotas || request.get_ref().has_stopped);
+        let release = PeerRelease::of_request(&request);
         let credential = ProxyCredential::of(&request);
         let beat = request.into_inner();
         let (header, term) = match beat.is_linearizable {
@@ -502,19 +492,7 @@ impl Placement for PlacementService {
             return Err(Status::failed_precondition(format!("the proxy belongs to cluster {theirs}, this is {ours}")));
         }
         self.context.leader_cache(term).releases.on_proxy_heartbeat(&beat, release, credential, Instant::now());
-        let version = self.context.cluster_version();
-        if let Some(why) = release.refusal(&format!("proxy {}", beat.name), version) {
-            // A listed proxy may have been running since before the upgrade, and would keep serving by its last response. Stores cannot
-            // tell it from one of 0.6 yet, so an alarm makes it reject all changes itself.
-            let is_listed = self.context.replica.read(|state| state.proxy(beat.member_id).is_some());
-            if is_listed && release.newest() < version.0 && !version.allows(Gate::Since0_7) {
-                let alarms = vec![RaisedAlarm { member_id: beat.member_id, kind: AlarmType::Corrupt.into() }];
-                return Ok(Response::new(ProxyHeartbeatResponse {
-                    header: Some(header),
-                    alarms,
-                    ..Default::default()
-                }));
-            }
+        if let Some(why) = release.refusal(&format!("proxy {}", beat.name), self.context.cluster_version()) {
             return Err(Status::failed_precondition(why));
         }
         let answer = proxies::on_heartbeat(&self.context, term, beat).await;

@@ -1,14 +1,12 @@
 //! Lets proxies change users and roles, and follow the changes.
 
 use braid_auth::PAGE_BYTES;
-use braid_control::admin::TOOK_EFFECT;
 use braid_control::pb::users_server::Users;
 use braid_control::pb::{
     ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ReadUsersRequest,
     ReadUsersResponse,
 };
 use braid_proto::id::ClusterId;
-use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use super::PlacementService;
@@ -30,11 +28,6 @@ impl Users for PlacementService {
             Ok(()) => {}
             Err(AuthChangeError::Judged(error)) => answer.error = Some(error.into()),
             Err(AuthChangeError::NotYet(why)) => return Err(Status::failed_precondition(format!("braid: {why}"))),
-            Err(AuthChangeError::Unconfirmed(why)) => {
-                let mut status = Status::failed_precondition(format!("braid: {why}"));
-                status.metadata_mut().insert(TOOK_EFFECT, MetadataValue::from_static("true"));
-                return Err(status);
-            }
             Err(AuthChangeError::NotDone(why)) => return Err(Status::unavailable(why)),
             Err(AuthChangeError::Unknown(why)) => return Err(Status::deadline_exceeded(why)),
         }

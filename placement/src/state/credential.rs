@@ -2,18 +2,21 @@
 //!
 //! | State | Credential |
 //! |---|---|
-//! | Authentication is enabled, and the version allows `Gate::Since0_7` | Required. Stored by the entry that made this true |
+//! | Authentication is enabled, and the version is 0.7 or later | Required. Stored by the entry that made this true |
 //! | Otherwise | Not required. Derived from the newest token key, so that processes can get it beforehand |
 //!
 //! So there is no moment in which users exist without it, whichever entry brings them, and wherever a leader crashes.
 
-use braid_proto::cluster_version::Gate;
+use braid_proto::cluster_version::Release;
 use braid_proto::pb::PeerAccess;
 use ring::hmac;
 
 use super::PlacementState;
 use super::rows::StateRow;
 
+/// The first cluster version that has the credential. Entries from before it must still be applied without one, or members that apply them
+/// at different times would derive different credentials.
+const FIRST_VERSION: Release = Release::new(0, 7);
 /// Bytes of a quota's id. Among 1,000 quotas, two share an id with a probability of 2 in a billion.
 const QUOTA_ID_BYTES: usize = 6;
 
@@ -42,7 +45,7 @@ impl PlacementState {
 
     /// Stores or drops the credential after an entry. Returns its row if that has changed.
     pub(super) fn update_credential(&mut self) -> Option<StateRow> {
-        let is_required = self.users.is_enabled() && self.version.allows(Gate::Since0_7);
+        let is_required = self.users.is_enabled() && self.version.0 >= FIRST_VERSION;
         if is_required != self.credential.is_empty() {
             return None;
         }

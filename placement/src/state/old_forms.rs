@@ -1,5 +1,4 @@
-//! The forms in which releases up to 0.6 store state. A member of those releases stops at an entry or a row that it does not know, so they
-//! keep newer state inside older entries and rows:
+//! The forms in which placement has stored its state at cluster version 0.6. They keep newer state inside older entries and rows:
 //!
 //! | State | Old form |
 //! |---|---|
@@ -11,18 +10,13 @@
 //! | `ClosedBy` | Two alarms in the member list (`braid_control::alarm`) |
 //! | An eviction of leaders | The label `evict-leaders=true`, if an administrator has set it |
 //!
-//! Only release 0.7 writes `PendingUpgrade` in these forms. A member of 0.6.0 keeps the names, but its leader deletes every note that it
-//! does not know. So a hold survives a downgrade, and the time until the automatic rise starts again.
-//!
-//! [`read`] translates old entries and rows to the typed state. It stays, because stored data of every release must open. [`write`]
-//! translates back while the cluster version is 0.6.
+//! [`read`] translates old entries and rows to the typed state. It stays, because stored data of every release must open.
 
 pub mod read;
 #[cfg(test)]
 mod tests;
-pub mod write;
 
-/// The format of the rows of a cluster of version 0.6.
+/// The format of rows in these forms.
 pub const FORMAT: u32 = 1;
 
 const BACKUP_STATE_PREFIX: &str = "backup-state ";

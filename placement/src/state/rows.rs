@@ -22,8 +22,14 @@
 //! | `e`                      | `StoredCredential` | the credential of peer ports                   |
 //! | `a`, `o`, `u`            | see `braid_auth`   | roles and users                                |
 //!
-//! Ids are big-endian. Only `j` and rows of quotas, proxies, roles and users are ever deleted. A cluster of version 0.6 has fewer rows
-//! (`super::old_forms`). New keys sort after `c`, so that an older release reads the format first, and says what is wrong.
+//! Ids are big-endian. Only `j` and rows of quotas, proxies, roles and users are ever deleted. New keys sort after `c`, so
+//! that an older release reads the format first, and says what is wrong.
+//!
+//! | Format | Cluster version | Rows |
+//! |---|---|---|
+//! | 1 | 0.6 | The old forms (`super::old_forms`). The first entry that a member applies converts them |
+//! | 2 | 0.7 and later | As above |
+//! | 3 | 0.6 | As above, until the version rises. `p` also has the names that later entries in the old forms refer to |
 
 use std::collections::BTreeMap;
 
@@ -43,6 +49,9 @@ use thiserror::Error;
 use super::old_forms::{self, read::OldFormError};
 use super::{DrainRecord, FORMAT, PlacementState, SchedulingRecord, StoreRecord};
 use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
+
+/// The format of the rows once the cluster version has risen above 0.6.
+const RISEN_FORMAT: u32 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum StateRow {
@@ -174,9 +183,6 @@ impl PlacementState {
 
     /// The value of a row; empty if the state does not have it.
     pub fn value(&self, row: &StateRow) -> Vec<u8> {
-        if let Some(value) = old_forms::write::row(self, row) {
-            return value;
-        }
         match row {
             StateRow::Cluster => self.stored_cluster().encode_to_vec(),
             StateRow::Version => StoredVersion { version: self.version.to_wire() }.encode_to_vec(),
@@ -198,7 +204,7 @@ impl PlacementState {
                 self.stores.get(id).map(|record| stored_store(record).encode_to_vec()).unwrap_or_default()
             }
             StateRow::Scheduling => {
-                let paused = self.scheduling.paused.iter().cloned().collect();
+                let paused = self.scheduling.paused.iter().chain(&self.old_backup_names).cloned().collect();
                 StoredScheduling { paused, settings: stored_labels(&self.scheduling.settings) }.encode_to_vec()
             }
             StateRow::Window => stored_window(&self.window).encode_to_vec(),
@@ -214,9 +220,20 @@ impl PlacementState {
         }
     }
 
-    pub(super) fn stored_cluster(&self) -> StoredCluster {
+    /// All rows that differ from those of the old forms.
+    pub(super) fn converted_rows(&self) -> Vec<StateRow> {
+        use StateRow::{ClosedBy, Cluster, Holds, MemberList, Notes, Restore, Scheduling, Upgrade, Version};
+
+        let mut rows = vec![Cluster, Version, Upgrade, Scheduling, Notes, Holds, Restore, MemberList, ClosedBy];
+        rows.extend(self.stores.keys().copied().map(StateRow::Store));
+        rows.extend(self.proxies.keys().copied().map(StateRow::Proxy));
+        rows.extend(self.quotas.keys().cloned().map(StateRow::Quota));
+        rows
+    }
+
+    fn stored_cluster(&self) -> StoredCluster {
         StoredCluster {
-            format: FORMAT,
+            format: if self.version == ClusterVersion::INITIAL { FORMAT } else { RISEN_FORMAT },
             cluster_id: self.cluster_id.0,
             next_id: self.next_id,
             regions_started: self.regions_started,
@@ -234,11 +251,13 @@ impl PlacementState {
             }
             state.set(row, value.as_ref())?;
         }
-        match (cluster.format <= old_forms::FORMAT, state.version == ClusterVersion::INITIAL) {
-            (true, true) => old_forms::read::rows(&mut state, cluster.old_proxies)?,
-            (true, false) => return Err(StateRowError::Damaged(StateRow::Cluster)),
-            (false, true) => return Err(StateRowError::Missing(StateRow::Version)),
-            (false, false) => {}
+        state.has_typed_rows = cluster.format > old_forms::FORMAT;
+        match (cluster.format, state.version == ClusterVersion::INITIAL) {
+            (RISEN_FORMAT, false) => {}
+            (RISEN_FORMAT, true) => return Err(StateRowError::Missing(StateRow::Version)),
+            (FORMAT, true) => old_forms::read::backup_names(&mut state),
+            (_, true) => old_forms::read::rows(&mut state, cluster.old_proxies)?,
+            (_, false) => return Err(StateRowError::Damaged(StateRow::Cluster)),
         }
         Ok(state)
     }
@@ -322,7 +341,7 @@ fn decode<M: Message + Default>(row: &StateRow, value: &[u8]) -> Result<M, State
     M::decode(value).map_err(|_| StateRowError::Damaged(row.clone()))
 }
 
-pub(super) fn stored_store(record: &StoreRecord) -> StoredStore {
+fn stored_store(record: &StoreRecord) -> StoredStore {
     let brought: BTreeMap<String, String> =
         record.store.labels.iter().map(|(name, value)| (name.clone(), value.clone())).collect();
     let drain = |drain: DrainRecord| {
@@ -344,7 +363,7 @@ pub(super) fn stored_store(record: &StoreRecord) -> StoredStore {
     }
 }
 
-pub(super) fn stored_labels(labels: &BTreeMap<String, String>) -> Vec<StoredLabel> {
+fn stored_labels(labels: &BTreeMap<String, String>) -> Vec<StoredLabel> {
     labels.iter().map(|(name, value)| StoredLabel { name: name.clone(), value: value.clone() }).collect()
 }
 

@@ -247,10 +247,11 @@ fn users_and_roles_have_rows_of_their_own_which_go_with_them() {
         member.apply(change(Change::AddRole(AuthRoleAddRequest { name: "ro".into() }))),
         PlacementApplyResult::Users(Ok(2))
     );
-    assert_eq!(member.disk.keys().map(Vec::as_slice).collect::<Vec<_>>(), [&b"a"[..], b"oro", b"uann"]);
+    let rows = |member: &Member| Vec::from_iter(member.disk.keys().filter(|key| b"aou".contains(&key[0])).cloned());
+    assert_eq!(rows(&member), [&b"a"[..], b"oro", b"uann"]);
     let delete = AuthUserDeleteRequest { name: "ann".into() };
     assert_eq!(member.apply(change(Change::DeleteUser(delete))), PlacementApplyResult::Users(Ok(3)));
-    assert_eq!(member.disk.keys().map(Vec::as_slice).collect::<Vec<_>>(), [&b"a"[..], b"oro"]);
+    assert_eq!(rows(&member), [&b"a"[..], b"oro"]);
 }
 
 #[test]

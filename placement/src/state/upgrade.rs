@@ -2,6 +2,7 @@
 
 use braid_common::version_tracker::VersionState;
 use braid_control::pb::PendingUpgrade;
+use braid_control::pb::placement_command::Op;
 use braid_proto::cluster_version::{ClusterVersion, Release};
 
 use super::rows::StateRow;
@@ -9,6 +10,10 @@ use super::{PlacementApplyResult, PlacementState, rejected};
 
 /// What processes are told about a cluster of `version`. Once it `is_finalizing`, they close their directories to the previous release.
 pub fn rising_if(version: ClusterVersion, is_finalizing: bool) -> VersionState {
+    if version < ClusterVersion::PREVIOUS {
+        // The log raises it, or the leader's first entry will. If it is finalizing, that is the rise to an earlier release.
+        return VersionState::default();
+    }
     VersionState { version, min_release: if is_finalizing { Release::CURRENT } else { version.0 } }
 }
 
@@ -23,12 +28,17 @@ impl PlacementState {
         self.version
     }
 
+    /// The entry that must precede all others of a leader, if the cluster has skipped a release.
+    pub fn overdue_rise(&self) -> Option<Op> {
+        let is_due = self.cluster_id.is_valid() && self.version < ClusterVersion::PREVIOUS;
+        is_due.then_some(Op::RaiseVersion(ClusterVersion::PREVIOUS.to_wire()))
+    }
+
     /// What the next rise of the version depends on.
     pub fn upgrade(&self) -> PendingUpgrade {
         self.upgrade
     }
 
-    /// The state in memory is the same at every version, and only its rows differ. So the conversion is to write all rows again.
     pub(super) fn raise_version(&mut self, version: ClusterVersion) -> (PlacementApplyResult, Vec<StateRow>) {
         assert!(
             version <= ClusterVersion::CURRENT,
@@ -46,19 +56,9 @@ impl PlacementState {
         self.version = version;
         self.upgrade = PendingUpgrade::default();
         self.old_backup_names.clear();
-        // CRASH: these rows are written in one batch with the applied index. Safe: a member has all old rows and applies the entry again,
-        // or has all new ones.
-        (PlacementApplyResult::Done, self.versioned_rows())
-    }
-
-    /// All rows whose form depends on the cluster version.
-    fn versioned_rows(&self) -> Vec<StateRow> {
-        use StateRow::{ClosedBy, Cluster, Holds, MemberList, Notes, Restore, Scheduling, Upgrade, Version};
-
-        let mut rows = vec![Cluster, Version, Upgrade, Scheduling, Notes, Holds, Restore, MemberList, ClosedBy];
-        rows.extend(self.stores.keys().copied().map(StateRow::Store));
-        rows.extend(self.proxies.keys().copied().map(StateRow::Proxy));
-        rows.extend(self.quotas.keys().cloned().map(StateRow::Quota));
-        rows
+        (
+            PlacementApplyResult::Done,
+            vec![StateRow::Cluster, StateRow::Version, StateRow::Upgrade, StateRow::Scheduling],
+        )
     }
 }

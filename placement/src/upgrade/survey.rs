@@ -4,21 +4,19 @@
 //! |---|---|
 //! | member, also a learner | once it has been started |
 //! | store | unless it is removed and silent: a removed store that runs may still have data that regions need |
-//! | separate proxy | while it runs and is not refused, because the rise would lock it out. With users, it also needs the peer credential |
+//! | separate proxy | while it runs and is not refused, because the rise would lock it out |
 
 use std::time::Duration;
 
-use braid_common::peer_credential::ADVICE;
 use braid_common::version_tracker::PeerRelease;
 use braid_control::pb::{PendingUpgrade, ProcessRelease, UpgradeStatus};
-use braid_proto::cluster_version::{ClusterVersion, Gate, Release};
+use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::StoreId;
 use braid_proto::text::counted;
 use tokio::time::Instant;
 
 use super::countdown::{RISE_AFTER, UpgradeReadiness};
 use crate::context::{LeaderCache, PlacementContext};
-use crate::peer_credential::unconfigured_proxies;
 use crate::release_reports::ReleaseReport;
 use crate::state::PlacementState;
 
@@ -52,14 +50,12 @@ struct Process {
     /// The oldest release that can open its data directory, if it has one and has reported that.
     min_release: Option<Release>,
     is_up: bool,
-    /// It is a proxy that would not have the credential of peer ports after a restart.
-    lacks_credential: bool,
 }
 
 impl Process {
     fn new(role: Role, name: &str, id: u64, report: Option<ReleaseReport>, is_up: bool) -> Self {
         let (release, min_release) = (report.map(|it| it.release), report.map(|it| it.min_release));
-        Self { role, name: name.to_owned(), id, release, min_release, is_up, lacks_credential: false }
+        Self { role, name: name.to_owned(), id, release, min_release, is_up }
     }
 
     fn title(&self) -> String {
@@ -74,8 +70,6 @@ enum Obstacle {
     Old(PeerRelease),
     /// The rise has begun, and the previous release can still open its data directory.
     Open,
-    /// `Gate::Since0_7`: the rise makes peer ports require the credential.
-    NoCredential,
 }
 
 impl Obstacle {
@@ -85,7 +79,6 @@ impl Obstacle {
             Self::Down => "is down".to_owned(),
             Self::Old(release) => format!("runs {release}"),
             Self::Open => "has not closed its data directory to the previous release yet".to_owned(),
-            Self::NoCredential => "would lack the peer credential after a restart".to_owned(),
         }
     }
 }
@@ -154,8 +147,6 @@ impl Survey {
         }
         if found.iter().any(|(_, obstacle)| matches!(obstacle, Obstacle::Down | Obstacle::Old(_))) {
             text += &format!(": run every process with braid {}, and remove those that are lost", self.target);
-        } else if found.iter().any(|(_, obstacle)| *obstacle == Obstacle::NoCredential) {
-            text += &format!(": {ADVICE} to every proxy");
         }
         Some(text)
     }
@@ -234,7 +225,6 @@ impl Survey {
             None => Some(Obstacle::Down),
             Some(_) if process.role == Role::Proxy && self.refusal(process).is_some() => None,
             Some(release) if release.newest() != self.target => Some(Obstacle::Old(release)),
-            Some(_) if process.lacks_credential && !self.version.allows(Gate::Since0_7) => Some(Obstacle::NoCredential),
             Some(_) => {
                 let is_open = process.min_release.is_some_and(|oldest| oldest < self.target);
                 (self.pending.is_finalizing && is_open).then_some(Obstacle::Open)
@@ -269,11 +259,9 @@ fn stores(state: &PlacementState, leader_cache: &LeaderCache, heard_after: Optio
 /// The proxies that run, and those that may run although this leader has not heard them yet.
 fn proxies(state: &PlacementState, leader_cache: &LeaderCache) -> Vec<Process> {
     let now = Instant::now();
-    let unconfigured = unconfigured_proxies(state, leader_cache);
     let mut proxies: Vec<Process> = (leader_cache.releases.proxies(now))
         .map(|(id, proxy)| Process {
             release: Some(proxy.release),
-            lacks_credential: unconfigured.iter().any(|(lacking, _)| *lacking == id),
             ..Process::new(Role::Proxy, &proxy.name, id, None, true)
         })
         .collect();
@@ -297,19 +285,23 @@ mod tests {
 
     #[test]
     fn a_leader_of_the_older_release_knows_that_a_version_is_pending() {
-        let processes = vec![running(Role::Member, "n1", 7), running(Role::Store, "s1", 8)];
-        let survey = Survey::new(ClusterVersion(Release::new(0, 7)), PendingUpgrade::default(), processes);
+        let processes = vec![running(Role::Member, "n1", 70), running(Role::Store, "s1", 71)];
+        let survey = Survey::new(ClusterVersion(Release::new(0, 70)), PendingUpgrade::default(), processes);
         let status = survey.status();
-        assert_eq!((&*status.state, &*status.pending_version), ("waiting", "0.8"));
-        assert!(status.summary.contains("because member n1 runs 0.7: run every process with braid 0.8"), "{status:?}");
+        assert_eq!((&*status.state, &*status.pending_version), ("waiting", "0.71"));
+        assert!(
+            status.summary.contains("because member n1 runs 0.70: run every process with braid 0.71"),
+            "{status:?}"
+        );
     }
 
     #[test]
     fn a_text_names_only_the_first_processes() {
-        let mut processes = vec![running(Role::Store, "old", 6); 1_000];
-        processes.push(running(Role::Member, "n1", 7));
-        let obstacles = Survey::new(ClusterVersion::INITIAL, PendingUpgrade::default(), processes).obstacles().unwrap();
-        assert_eq!(obstacles.matches("store old runs 0.6").count(), NAMED_MAX);
+        let mut processes = vec![running(Role::Store, "old", Release::PREVIOUS.minor); 1_000];
+        processes.push(running(Role::Member, "n1", Release::CURRENT.minor));
+        let obstacles =
+            Survey::new(ClusterVersion::PREVIOUS, PendingUpgrade::default(), processes).obstacles().unwrap();
+        assert_eq!(obstacles.matches(&format!("store old runs {}", Release::PREVIOUS)).count(), NAMED_MAX);
         assert!(obstacles.contains("995 more processes"), "{obstacles}");
     }
 }

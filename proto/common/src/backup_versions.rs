@@ -1,4 +1,4 @@
-//! Which versions a full backup contains. Stores decide that for their blocks, and the command for the pages of older stores.
+//! Which versions a full backup contains.
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::{KeyVersion, RestoredChange};

@@ -1,7 +1,7 @@
 //! Checksums for the small files of a data directory.
 //!
-//! Releases up to 0.6 write these files without a checksum, and must be able to read them with one. So the checksum is a comment line in
-//! a text file, and a field that those releases skip in a protobuf file. A file without a checksum is accepted.
+//! The checksum is a comment line in a text file, and an extra field in a protobuf file. A file without a checksum is accepted, because
+//! releases up to 0.6 have written none.
 
 use std::io;
 
@@ -94,7 +94,7 @@ mod tests {
     fn a_sealed_message_decodes_as_before_and_no_damage_is_accepted() {
         let message = MemberDirId { member_id: 3, token: 99 };
         let (plain, sealed) = (message.encode_to_vec(), seal_message(&message.encode_to_vec()));
-        assert_eq!(MemberDirId::decode(&sealed[..]).unwrap(), message, "as the previous release reads it");
+        assert_eq!(MemberDirId::decode(&sealed[..]).unwrap(), message, "the checksum is an unknown field");
         assert_eq!([verify_message(&sealed).unwrap(), verify_message(&plain).unwrap()], [&plain[..]; 2]);
         assert!(flipped(&sealed).all(|damaged| verify_message(&damaged).is_err()));
         assert!((FIELD_KEY.len()..sealed.len()).all(|length| verify_message(&sealed[..length]).is_err()));

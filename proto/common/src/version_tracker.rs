@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use braid_proto::cluster_version::{ClusterVersion, Release};
-use braid_proto::pb::{MemberResponse, PlacementHeader};
+use braid_proto::pb::PlacementHeader;
 use tokio::sync::watch;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 
@@ -47,20 +47,6 @@ impl PeerRelease {
     /// The release in a field of a message.
     pub fn from_wire(number: u32) -> Self {
         Release::from_wire(number).map_or(Self::UNSTATED, Self::Exactly)
-    }
-
-    pub fn of_member(member: &MemberResponse) -> Self {
-        Self::from_wire(member.release).by_quotas(member.knows_quotas)
-    }
-
-    /// Tells 0.6 from older releases, by whether the process has reported its support for quotas. Needed only until `Gate::Since0_7`.
-    #[must_use]
-    pub fn by_quotas(self, has_quotas: bool) -> Self {
-        match self {
-            Self::AtMost(release) if has_quotas => Self::Exactly(release),
-            Self::AtMost(_) => Self::AtMost(Release::new(0, 5)),
-            exact @ Self::Exactly(_) => exact,
-        }
     }
 
     /// The newest release that the process may run.
@@ -107,7 +93,7 @@ impl VersionState {
         Self { version, min_release: version.0 }
     }
 
-    /// What a member of placement states; the default if it states nothing.
+    /// What a member of placement states; [`ClusterVersion::INITIAL`] if it states nothing.
     pub fn of_header(header: &PlacementHeader) -> Self {
         let version = ClusterVersion::from_wire(header.cluster_version);
         Self { version, min_release: Release::from_wire(header.min_release).unwrap_or(version.0) }
@@ -120,9 +106,10 @@ impl VersionState {
     }
 }
 
+/// The lowest state in which this program runs.
 impl Default for VersionState {
     fn default() -> Self {
-        Self::at(ClusterVersion::INITIAL)
+        Self::at(ClusterVersion::PREVIOUS)
     }
 }
 
@@ -206,24 +193,25 @@ mod tests {
 
     #[test]
     fn a_refusal_names_the_process_both_versions_and_the_remedy() {
-        let too_old = PeerRelease::UNSTATED.by_quotas(false).refusal("store s4", ClusterVersion::INITIAL).unwrap();
-        assert!(too_old.starts_with("store s4 runs braid 0.5 or older, but the cluster version is 0.6"), "{too_old}");
+        let version = ClusterVersion(Release::new(0, 7));
+        let too_old = PeerRelease::UNSTATED.refusal("store s4", version).unwrap();
+        assert!(too_old.starts_with("store s4 runs braid 0.6 or older, but the cluster version is 0.7"), "{too_old}");
         assert!(too_old.ends_with(&format!("start it with braid {}", Release::CURRENT)), "{too_old}");
-        let too_new = exactly(8).refusal("store s4", ClusterVersion::INITIAL).unwrap();
+        let too_new = exactly(9).refusal("store s4", version).unwrap();
         assert!(too_new.contains("one release at a time"), "{too_new}");
-        assert_eq!(PeerRelease::UNSTATED.by_quotas(true).refusal("store s4", ClusterVersion::INITIAL), None);
+        assert_eq!(exactly(8).refusal("store s4", version), None);
     }
 
     #[test]
     fn the_known_version_never_falls_and_never_exceeds_the_program() {
         let tracker = VersionTracker::default();
-        let is_refused = |minor| tracker.refusal("it", exactly(minor)).is_some();
+        let is_refused = |step| tracker.refusal("it", exactly(Release::CURRENT.minor - 2 + step)).is_some();
         let has_risen = || tracker.wait_for(|known| known.version == ClusterVersion::CURRENT).now_or_never().is_some();
-        assert_eq!(([5, 6, 7, 8, 9].map(is_refused), has_risen()), ([true, false, false, false, true], false));
+        assert_eq!(([0, 1, 2, 3, 4].map(is_refused), has_risen()), ([true, false, false, false, true], false));
         tracker.observe(VersionState::at(ClusterVersion(Release::new(9, 9))));
         tracker.observe(VersionState::default());
         assert_eq!(tracker.known(), VersionState::at(ClusterVersion::CURRENT));
-        assert_eq!(([5, 6, 7, 8, 9].map(is_refused), has_risen()), ([true, true, false, false, true], true));
+        assert_eq!(([0, 1, 2, 3, 4].map(is_refused), has_risen()), ([true, true, false, false, true], true));
         assert_eq!(tracker.saved_min_release(), ClusterVersion::INITIAL.0, "hearing saves nothing");
     }
 }

@@ -24,7 +24,8 @@ pub const BACKUP_MARKS_MAX: usize = 16;
 /// The most ranges in one `ReadRestored`.
 pub const RESTORED_RANGES_MAX: usize = 1_024;
 
-/// How the admin service spells an eviction of leaders: as this label in `StoreSet` and in the list of stores. An empty value stops it.
+/// How releases up to 0.7 spell an eviction of leaders: as this label in `StoreSet`, in the list of stores, and in the log at cluster
+/// version 0.6. An empty value stops the eviction.
 pub const EVICT_LABEL: (&str, &str) = ("evict-leaders", "true");
 
 /// The kinds of health findings whose texts have the keys and values of history cursors.

@@ -8,15 +8,13 @@ use std::{fs, io};
 use anyhow::{Context as _, Result};
 use braid_common::file_checksum;
 use braid_common::generation::{Generation, GenerationTracker};
-use braid_proto::cluster_version::Gate;
 use braid_world::{durable, world};
 use tokio::task::JoinSet;
 
 use super::DataDir;
-use super::version_file::SavedVersion;
 use super::write_retry::WriteRetry;
 
-/// A decimal number, after a checksum line.
+/// A decimal number, after a checksum line. Releases up to 0.6 have written only the number.
 pub(super) const FILE: &str = "generation";
 const TEMPORARY_FILE: &str = "generation.new";
 
@@ -31,7 +29,7 @@ pub fn follow(data_dir: &DataDir, generations: &GenerationTracker) -> Result<Joi
     let saved = Generation(saved.with_context(unreadable)?);
     generations.follow(saved);
     let mut task = JoinSet::new();
-    task.spawn(persist(Arc::from(data_dir.path()), data_dir.version.clone(), saved, generations.clone()));
+    task.spawn(persist(Arc::from(data_dir.path()), saved, generations.clone()));
     Ok(task)
 }
 
@@ -41,22 +39,15 @@ fn parse(text: &str) -> io::Result<u64> {
     number.trim().parse().map_err(io::Error::other)
 }
 
-/// The contents of the file. Only with `has_checksum` are they more than the number.
-fn encode(generation: Generation, has_checksum: bool) -> String {
-    let text = format!("{}\n", generation.0);
-    if has_checksum { file_checksum::seal_text(&text) } else { text }
+fn encode(generation: Generation) -> String {
+    file_checksum::seal_text(&format!("{}\n", generation.0))
 }
 
-async fn persist(data_dir: Arc<Path>, version: SavedVersion, mut saved: Generation, generations: GenerationTracker) {
+async fn persist(data_dir: Arc<Path>, mut saved: Generation, generations: GenerationTracker) {
     let mut retry = WriteRetry::default();
     loop {
         let (to, newest) = (Arc::clone(&data_dir), generations.after(saved).await);
-        let version = version.clone();
-        let write = move || {
-            // 0.6.0 reads nothing but the number.
-            let has_checksum = version.lock().version.allows(Gate::Since0_7);
-            durable::replace(&to, FILE, TEMPORARY_FILE, encode(newest, has_checksum).as_bytes())
-        };
+        let write = move || durable::replace(&to, FILE, TEMPORARY_FILE, encode(newest).as_bytes());
         match retry.is_written(FILE, world::off_thread(write).await) {
             true => saved = newest,
             false => retry.due().await,
@@ -70,9 +61,8 @@ mod tests {
 
     #[test]
     fn both_forms_are_read_and_a_changed_digit_is_noticed() {
-        let [plain, sealed] = [false, true].map(|has_checksum| encode(Generation(7_000_000_001), has_checksum));
-        assert_eq!(plain, "7000000001\n");
-        assert_eq!([parse(&plain).unwrap(), parse(&sealed).unwrap()], [7_000_000_001; 2]);
+        let sealed = encode(Generation(7_000_000_001));
+        assert_eq!([parse("7000000001\n").unwrap(), parse(&sealed).unwrap()], [7_000_000_001; 2]);
         parse(&sealed.replace("7000000001", "7100000001")).expect_err("its checksum does not match");
     }
 }

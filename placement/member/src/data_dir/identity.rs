@@ -5,7 +5,7 @@
 //!
 //! | Format | Has | Opened by |
 //! |---|---|---|
-//! | 1 | no version | every release; written until the cluster version begins to rise to 0.7 |
+//! | 1 | no version | every release; only releases up to 0.7 write it |
 //! | 2 | `min-release` and `cluster-version` | `min-release` and later |
 
 use std::fs;
@@ -26,7 +26,7 @@ pub const IDENTITY_FILE: &str = "identity.toml";
 pub const TEMPORARY_FILE: &str = "identity.toml.tmp";
 /// The newest format of data directories. This program reads all formats up to it.
 pub const FORMAT: u32 = 2;
-/// The format of a directory that releases up to 0.6 may open. Written only until `Gate::Since0_7`.
+/// The format of a directory that releases up to 0.6 may open.
 const FIRST_FORMAT: u32 = 1;
 
 const HEADER: &str =
@@ -227,7 +227,8 @@ impl DataDirIdentity {
         }
         file_checksum::verify_lines(checked_lines(text)).map_err(|error| damaged(error.to_string()))?;
         let identity: Self = table.try_into().map_err(|error: toml::de::Error| damaged(one_line(&error)))?;
-        match identity.clone().with_version(identity.version()) == identity {
+        let has_version = identity.format > FIRST_FORMAT;
+        match [identity.min_release, identity.cluster_version].map(|field| field.is_some()) == [has_version; 2] {
             true => Ok(identity),
             false => Err(damaged("its format, min-release and cluster-version do not match".to_owned())),
         }
@@ -259,16 +260,15 @@ impl DataDirIdentity {
     pub(crate) fn version(&self) -> VersionState {
         let both = self.cluster_version.zip(self.min_release);
         both.map(|(version, oldest)| VersionState { version: ClusterVersion(version.0), min_release: oldest.0 })
-            .unwrap_or_default()
+            .unwrap_or(VersionState::at(ClusterVersion::INITIAL))
     }
 
-    /// The same identity with `state`, in the oldest format that can hold it.
+    /// The same identity with `state`.
     pub(super) fn with_version(self, state: VersionState) -> Self {
-        let state = Some(state).filter(|state| *state != VersionState::default());
         Self {
-            format: if state.is_some() { FORMAT } else { FIRST_FORMAT },
-            min_release: state.map(|state| ReleaseText(state.min_release)),
-            cluster_version: state.map(|state| ReleaseText(state.version.0)),
+            format: FORMAT,
+            min_release: Some(ReleaseText(state.min_release)),
+            cluster_version: Some(ReleaseText(state.version.0)),
             ..self
         }
     }

@@ -1,5 +1,6 @@
 //! Which processes a directory accepts.
 
+use braid_proto::cluster_version::Release;
 use braid_proto::id::{ClusterId, StoreId};
 use tempfile::tempdir;
 
@@ -184,7 +185,7 @@ fn a_full_disk_is_said_before_anything_is_written() {
 }
 
 #[test]
-fn an_identity_of_an_older_release_gets_a_checksum_that_allows_only_edits_of_the_store_id() {
+fn an_identity_of_an_older_release_is_closed_and_gets_a_checksum_that_allows_only_edits_of_the_store_id() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join(IDENTITY_FILE);
     let old = "format = 1\nrole = \"store\"\nname = \"s1\"\ncluster-id = \"00000000000000c7\"\nstore-id = 4\n";
@@ -192,7 +193,9 @@ fn an_identity_of_an_older_release_gets_a_checksum_that_allows_only_edits_of_the
     let claim = IdentityClaim::new(identity::DataDirRole::Store, "s1");
     DataDir::open_without_reserve(dir.path()).expect("it opens").claim(claim).expect("it is its own");
     let sealed = fs::read_to_string(&path).expect("it exists");
-    assert!(sealed.strip_suffix(old).is_some_and(|head| head.lines().all(|line| line.starts_with('#'))), "{sealed}");
+    let closed = format!("format = 2\nmin-release = \"{0}\"\ncluster-version = \"{0}\"", Release::PREVIOUS);
+    let new = old.replace("format = 1", &closed);
+    assert!(sealed.strip_suffix(&new).is_some_and(|head| head.lines().all(|line| line.starts_with('#'))), "{sealed}");
 
     fs::write(&path, sealed.replace("store-id = 4\n", "")).expect("written");
     assert_eq!(DataDir::open_without_reserve(dir.path()).expect("it opens").registered(), None);

@@ -85,22 +85,25 @@ mod tests {
         fs::read_to_string(dir.join(IDENTITY_FILE)).expect("it has an identity")
     }
 
+    fn is_open_from(dir: &Path, release: Release) -> bool {
+        text(dir).contains(&format!("min-release = \"{release}\"\n"))
+    }
+
     #[tokio::test]
-    async fn a_directory_keeps_format_1_until_the_version_begins_to_rise() {
+    async fn a_directory_stays_open_to_the_previous_release_until_the_version_begins_to_rise() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut data_dir = DataDir::open_without_reserve(dir.path()).expect("it is free");
         data_dir.claim(claim()).expect("it is new");
         let versions = VersionTracker::default();
         let following = follow(&data_dir, &versions);
-        // The previous release rejects unknown fields.
-        assert!(text(dir.path()).ends_with("format = 1\nrole = \"store\"\nname = \"s1\"\n"), "{}", text(dir.path()));
+        assert!(is_open_from(dir.path(), Release::PREVIOUS), "{}", text(dir.path()));
 
-        let rising = VersionState { version: ClusterVersion::INITIAL, min_release: Release::CURRENT };
+        let rising = VersionState { version: ClusterVersion::PREVIOUS, min_release: Release::CURRENT };
         versions.observe(rising);
         while versions.saved_min_release() != Release::CURRENT {
             tokio::task::yield_now().await;
         }
-        assert!(text(dir.path()).contains("format = 2\n"), "{}", text(dir.path()));
+        assert!(is_open_from(dir.path(), Release::CURRENT), "{}", text(dir.path()));
         data_dir.claim(IdentityClaim { store_id: Some(StoreId(4)), ..claim() }).expect("it has no id yet");
         drop((following, data_dir));
 
@@ -111,13 +114,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_of_a_current_cluster_never_has_format_1() {
+    fn a_new_directory_of_a_current_cluster_is_never_open_to_the_previous_release() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut data_dir = DataDir::open_without_reserve(dir.path()).expect("it is free");
         data_dir.raise_version(VersionState::at(ClusterVersion::CURRENT)).expect("there is nothing to write yet");
         assert!(!dir.path().join(IDENTITY_FILE).exists());
         data_dir.claim(claim()).expect("it is new");
-        assert!(text(dir.path()).contains("format = 2\n"), "{}", text(dir.path()));
+        assert!(is_open_from(dir.path(), Release::CURRENT), "{}", text(dir.path()));
     }
 
     #[test]

@@ -1,18 +1,17 @@
-//! A cluster of the previous release becomes safe when its version rises, and says so beforehand.
+//! A cluster becomes safe from the loss of a machine as stores join.
 
+use braid_control::pb::HealthRequest;
 use braid_control::pb::admin_server::Admin as _;
-use braid_control::pb::placement_command::Op;
-use braid_control::pb::{HealthRequest, UpgradeStatusRequest};
 
 use super::scheduling::{World, lively};
 use super::*;
 
-/// Starts twelve regions at cluster version 0.6, with a replica on each of the first `founders` stores. The others join afterwards. Each
+/// Starts twelve regions, with a replica on each of the first `founders` stores. The others join afterwards. Each
 /// letter of `machines` is the machine of a store.
 async fn cluster(founders: usize, machines: &str) -> World {
     let group = Group::start_with(1, |config, tuning| {
         tuning.setup = lively;
-        (config.replicas, config.first_version) = (founders, ClusterVersion::INITIAL);
+        config.replicas = founders;
         config.split_keys = (0..11).map(|at| Bytes::from(vec![0x20, b'a' + at * 2])).collect();
     })
     .await;
@@ -30,13 +29,7 @@ async fn cluster(founders: usize, machines: &str) -> World {
             world.until("the start", async |world: &World| world.group.status().await.bootstrapped.then_some(())).await;
         }
     }
-    world.until_balanced().await;
     world
-}
-
-async fn announced_moves(world: &World) -> String {
-    let answer = world.admin().await.upgrade_status(Request::new(UpgradeStatusRequest {})).await;
-    answer.expect("answered").into_inner().status.expect("by the leader").moves.join("\n")
 }
 
 /// How many regions the loss of one machine would stop.
@@ -46,27 +39,15 @@ async fn stopped_by_a_machine(world: &World) -> Option<u32> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replicas_are_added_and_move_apart_once_the_version_rises() {
-    for (founders, machines, announced) in [
-        (1, "abcd", "the replication factor rises from 1 to 3"),
-        // Machine a has half of the replicas, so some regions have two there in any balanced layout.
-        (3, "aababc", "move apart, because they share a machine"),
-    ] {
+async fn replicas_are_added_and_move_apart() {
+    // In the second cluster, two of the founders share a machine.
+    for (founders, machines) in [(1, "abcd"), (3, "aababc")] {
         let world = cluster(founders, machines).await;
-        let moves = announced_moves(&world).await;
-        assert!(moves.contains(announced), "{machines}: {moves}");
-        assert!(stopped_by_a_machine(&world).await > Some(0), "{machines}: nothing changes before the rise");
-        assert_eq!(world.health().await, "", "a warning would stop the rolling upgrade");
-
-        let context = Arc::clone(&world.group.leader().await.context);
-        let rise = Op::RaiseVersion(ClusterVersion::CURRENT.to_wire());
-        context.commit(context.leader_term().expect("it leads"), rise).await.expect("committed");
         world
             .until("safety", async |world: &World| stopped_by_a_machine(world).await.filter(|regions| *regions == 0))
             .await;
         world.until_balanced().await;
-        assert_eq!((stopped_by_a_machine(&world).await, announced_moves(&world).await), (Some(0), String::new()));
-        drop(context);
+        assert_eq!(stopped_by_a_machine(&world).await, Some(0), "{machines}");
         let mut group = world.group;
         group.stop_all().await;
     }

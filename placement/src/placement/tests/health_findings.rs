@@ -263,18 +263,15 @@ async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
     for drain in [true, true, false] {
         assert_eq!(world.drain(id, drain).await, "");
     }
-    let labels = [("evict-leaders".to_owned(), "true".to_owned())].into();
-    assert_eq!(world.set_store(StoreSetRequest { store_id: id, labels, ..Default::default() }).await, "");
-    let shown = async || {
-        let stores = world.admin().await.store_list(Request::new(Default::default())).await.expect("answered");
-        let store = stores.into_inner().stores.into_iter().filter_map(|state| state.store).find(|store| store.id == id);
-        store.expect("it is listed").labels.get("evict-leaders").cloned()
-    };
-    assert!(context.record(StoreId(id)).is_some_and(|record| record.evicts_leaders && record.set_labels.is_empty()));
-    assert_eq!(shown().await.as_deref(), Some("true"));
+    let shown = async || world.store(id).await.evicts_leaders;
+    let evict = StoreSetRequest { store_id: id, evict_leaders: Some(true), ..Default::default() };
+    assert_eq!(world.set_store(evict).await, "");
+    assert_eq!(shown().await, Some(true));
+    // Gate::Since0_8: as a command of 0.7.0 stops it.
     let labels = [("evict-leaders".to_owned(), String::new())].into();
     assert_eq!(world.set_store(StoreSetRequest { store_id: id, labels, ..Default::default() }).await, "");
-    assert_eq!(shown().await, None);
+    assert_eq!(shown().await, Some(false));
+    assert!(context.record(StoreId(id)).is_some_and(|record| record.set_labels.is_empty()));
     set_zone(&world, id, "a").await;
     assert_eq!(world.schedule(&[], &["split"], &[("gather-ops", "0")]).await, "");
     let alarm = RaisedAlarm { member_id: 1, kind: AlarmType::Nospace.into() };

@@ -1,6 +1,6 @@
 //! Adding and removing members, as clients request it.
 
-use braid_control::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
+use braid_control::alarm::UNFINISHED_MOVE;
 use braid_control::pb::placement_command::Op;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::pb::change_members_request::Change;
@@ -132,11 +132,8 @@ async fn whoever_lowers_all_alarms_does_not_open_a_cluster_with_an_unfinished_re
     assert_eq!(group.leader().await.member_list().borrow().alarms, [full], "a migration is not stored as an alarm");
     assert_eq!(refusal(&group.wish(Change::Lower(RaisedAlarm::default())).await), None);
     assert_eq!(stored().await, (vec![], true));
-    // Gate::Since0_7: as a proxy asks that has not heard of the rise.
-    for (change, is_closed) in [(Change::Lower(OLD_RESTORE_ALARM), false), (Change::Raise(OLD_RESTORE_ALARM), true)] {
-        assert_eq!(refusal(&group.wish(change).await), None);
-        assert_eq!(stored().await, (vec![], is_closed));
-    }
+    assert_eq!(refusal(&group.wish(Change::SetRestoring(false)).await), None);
+    assert_eq!(stored().await, (vec![], false));
     group.stop_all().await;
 }
 

@@ -321,7 +321,7 @@ async fn what_administrators_set_outlives_a_leader() {
     );
     assert_eq!(world.schedule(&[], &["hot"], &[("hot-factor", "")]).await, "");
     let labels = [("zone".to_owned(), "z4".to_owned())].into();
-    let set = StoreSetRequest { store_id: store, labels, weight: Some(2.0), drain: None };
+    let set = StoreSetRequest { store_id: store, labels, weight: Some(2.0), ..Default::default() };
     assert_eq!(world.set_store(set).await, "");
     let first = world.group.leader().await.id();
     world.group.kill(first).await;

@@ -1,19 +1,16 @@
 //! The rise of the cluster version, and processes of other releases.
 
-use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER, VersionState};
+use braid_common::version_tracker::{RELEASE_HEADER, VersionState};
 use braid_control::pb::admin_server::Admin as _;
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::{
-    HealthRequest, PendingUpgrade, RemoveStore, SchedulerSetRequest, UpgradeFinalizeRequest, UpgradeHoldRequest,
-    UpgradeStatus, UpgradeStatusRequest,
+    HealthRequest, PendingUpgrade, RemoveStore, StoreListRequest, StoreSetRequest, UpgradeFinalizeRequest,
+    UpgradeHoldRequest, UpgradeStatus, UpgradeStatusRequest,
 };
 use braid_proto::cluster_version::Release;
-use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
-use braid_proto::pb::{
-    AddMember, ChangeMembersRequest, JoinRequest, MemberResponse, ProxyHeartbeatRequest, QuotaReport, RaisedAlarm,
-};
+use braid_proto::pb::{AddMember, ChangeMembersRequest, JoinRequest, MemberResponse, ProxyHeartbeatRequest};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -23,6 +20,9 @@ use crate::upgrade::countdown::RISE_AFTER;
 
 /// The header of a call by 0.6 or older, once it has passed a peer port.
 const UNSTATED: &str = "";
+const PREVIOUS: Release = Release::PREVIOUS;
+const CURRENT: Release = Release::CURRENT;
+const NEXT: Release = Release::new(CURRENT.major, CURRENT.minor + 1);
 /// Long enough for the leader to notice anything, and to act on it.
 const A_WHILE: Duration = Duration::from_secs(12);
 
@@ -40,15 +40,15 @@ fn stating<T>(release: &str, message: T) -> Request<T> {
     request
 }
 
+fn as_previous(says: &mut MemberResponse) {
+    (says.release, says.min_release) = (PREVIOUS.to_wire(), PREVIOUS.to_wire());
+}
+
 fn as_0_6(says: &mut MemberResponse) {
     (says.release, says.min_release) = (0, 0);
 }
 
-fn as_0_5(says: &mut MemberResponse) {
-    (says.release, says.min_release, says.knows_quotas) = (0, 0, false);
-}
-
-/// A cluster of version 0.6 with one store, `s`.
+/// A cluster of the previous version with one store, `s`.
 struct Upgrade {
     group: Group,
     store: u64,
@@ -58,7 +58,7 @@ struct Upgrade {
 
 impl Upgrade {
     async fn start(members: u64) -> Self {
-        let group = Group::start_with(members, |config, _| config.first_version = ClusterVersion::INITIAL).await;
+        let group = Group::start_with(members, |config, _| config.first_version = ClusterVersion::PREVIOUS).await;
         let store = group.register(newcomer("s")).await.store_id;
         let upgrade = Self { group, store, runs: Mutex::new(Some(Runs::Current)) };
         upgrade.wait().await;
@@ -84,10 +84,9 @@ impl Upgrade {
             loop {
                 let runs = *self.runs.lock();
                 if let Some(runs) = runs {
-                    let min_release = if runs == Runs::Closed { Release::CURRENT.to_wire() } else { 0 };
-                    let quotas = Some(QuotaReport::default());
-                    let beat = StoreHeartbeatRequest { min_release, quotas, ..Default::default() };
-                    self.heartbeat(if runs == Runs::Previous { UNSTATED } else { OWN_RELEASE }, beat).await;
+                    let min_release = if runs == Runs::Closed { CURRENT } else { PREVIOUS }.to_wire();
+                    let release = if runs == Runs::Previous { PREVIOUS } else { CURRENT }.to_string();
+                    self.heartbeat(&release, StoreHeartbeatRequest { min_release, ..Default::default() }).await;
                 }
                 sleep(Duration::from_secs(1)).await;
             }
@@ -143,9 +142,8 @@ impl Upgrade {
         }
     }
 
-    async fn proxy_beat(&self, release: &str, knows_quotas: bool, has_stopped: bool) -> Result<(), String> {
-        let beat =
-            ProxyHeartbeatRequest { member_id: 50, name: "p".into(), knows_quotas, has_stopped, ..Default::default() };
+    async fn proxy_beat(&self, release: &str, has_stopped: bool) -> Result<(), String> {
+        let beat = ProxyHeartbeatRequest { member_id: 50, name: "p".into(), has_stopped, ..Default::default() };
         let answer = self.group.leader().await.service().proxy_heartbeat(stating(release, beat)).await;
         answer.map(drop).map_err(|status| status.message().to_owned())
     }
@@ -186,11 +184,13 @@ impl Upgrade {
 async fn the_version_rises_only_when_every_directory_is_closed_whoever_leads() {
     let mut upgrade = Upgrade::start(3).await;
     assert_eq!((upgrade.status().await.state.as_str(), upgrade.hold().await.as_str()), ("scheduled", ""));
-    assert!(upgrade.health("upgrade_pending").await[0].starts_with("notice: all processes run braid 0.7"));
+    assert!(
+        upgrade.health("upgrade_pending").await[0].starts_with(&format!("notice: all processes run braid {CURRENT}"))
+    );
     assert_eq!(upgrade.finalize().await, "");
     assert!(upgrade.hold().await.contains("cannot be undone"));
     let header = upgrade.group.status().await.header.expect("a header");
-    let rising = VersionState { version: ClusterVersion::INITIAL, min_release: Release::CURRENT };
+    let rising = VersionState { version: ClusterVersion::PREVIOUS, min_release: Release::CURRENT };
     assert_eq!(VersionState::of_header(&header), rising);
 
     // The store is downgraded before it has heard of the rise, and the leader crashes.
@@ -202,7 +202,10 @@ async fn the_version_rises_only_when_every_directory_is_closed_whoever_leads() {
     upgrade.close_members();
     upgrade.wait().await;
     let status = upgrade.status().await;
-    assert!(status.state == "finalizing" && status.summary.contains("; store s runs 0.6:"), "{status:?}");
+    assert!(
+        status.state == "finalizing" && status.summary.contains(&format!("; store s runs {PREVIOUS}:")),
+        "{status:?}"
+    );
     upgrade.store_runs(Some(Runs::Current));
     upgrade.wait().await;
     let status = upgrade.status().await;
@@ -211,7 +214,7 @@ async fn the_version_rises_only_when_every_directory_is_closed_whoever_leads() {
     upgrade.store_runs(Some(Runs::Closed));
     upgrade.wait().await;
     let status = upgrade.status().await;
-    assert_eq!((&*status.state, &*status.cluster_version, status.is_held), ("current", "0.7", false));
+    assert_eq!((&*status.state, &*status.cluster_version, status.is_held), ("current", &*CURRENT.to_string(), false));
     assert_eq!(upgrade.health("upgrade_pending").await, [""; 0]);
     assert!(upgrade.group.members.values().all(|it| it.context.versions.known().version == ClusterVersion::CURRENT));
     upgrade.group.stop_all().await;
@@ -222,19 +225,19 @@ async fn finalize_changes_nothing_while_a_process_is_down_or_runs_the_previous_r
     let mut upgrade = Upgrade::start(3).await;
     let refusal = async |upgrade: &Upgrade, expected: &str| {
         let failed = upgrade.finalize().await;
-        assert!(failed.starts_with(&format!("the cluster version stays 0.6, because {expected}:")), "{failed}");
+        assert!(failed.starts_with(&format!("the cluster version stays {PREVIOUS}, because {expected}:")), "{failed}");
         assert!(!upgrade.group.leader().await.context.replica.read(|state| state.upgrade().is_finalizing));
     };
     // Its last heartbeat is less than a second old.
     upgrade.store_runs(None);
     refusal(&upgrade, "store s is down").await;
     upgrade.store_runs(Some(Runs::Previous));
-    refusal(&upgrade, "store s runs 0.6").await;
+    refusal(&upgrade, &format!("store s runs {PREVIOUS}")).await;
     upgrade.store_runs(Some(Runs::Current));
 
-    assert_eq!(upgrade.proxy_beat(UNSTATED, true, false).await, Ok(()));
-    refusal(&upgrade, "proxy p runs 0.6").await;
-    assert_eq!(upgrade.proxy_beat(UNSTATED, false, true).await, Ok(()));
+    assert_eq!(upgrade.proxy_beat(&PREVIOUS.to_string(), false).await, Ok(()));
+    refusal(&upgrade, &format!("proxy p runs {PREVIOUS}")).await;
+    assert_eq!(upgrade.proxy_beat(&PREVIOUS.to_string(), true).await, Ok(()));
 
     let follower = upgrade.group.follower().await;
     upgrade.group.kill(follower).await;
@@ -244,10 +247,10 @@ async fn finalize_changes_nothing_while_a_process_is_down_or_runs_the_previous_r
 
     let learner = upgrade.add_member(true).await;
     assert_eq!(upgrade.status().await.state, "scheduled", "a member that was never started has no directory");
-    upgrade.group.net.disguise(learner, Some(as_0_6));
+    upgrade.group.net.disguise(learner, Some(as_previous));
     upgrade.start_added(learner).await;
     upgrade.wait().await;
-    refusal(&upgrade, "member n9 runs 0.6").await;
+    refusal(&upgrade, &format!("member n9 runs {PREVIOUS}")).await;
     upgrade.group.stop_all().await;
 }
 
@@ -263,10 +266,10 @@ async fn a_new_cluster_has_the_version_of_its_oldest_founder() {
     for id in 1..=3 {
         group.dirs.insert(id, TempDir::new().expect("a directory"));
         // Whichever member leads, it meets one of these.
-        group.net.disguise(id, (id > 1).then_some(as_0_6 as net::Disguise));
+        group.net.disguise(id, (id > 1).then_some(as_previous as net::Disguise));
         group.open(id).await;
     }
-    assert_eq!(version(&group).await, ClusterVersion::INITIAL);
+    assert_eq!(version(&group).await, ClusterVersion::PREVIOUS);
     group.stop_all().await;
 }
 
@@ -280,7 +283,7 @@ async fn a_removed_store_delays_the_version_only_while_it_runs() {
     assert_eq!(upgrade.status().await.state, "scheduled");
     // No region is known, so some may depend on the store.
     upgrade.store_runs(Some(Runs::Previous));
-    assert!(upgrade.status().await.summary.contains("store s runs 0.6"));
+    assert!(upgrade.status().await.summary.contains(&format!("store s runs {PREVIOUS}")));
     upgrade.group.stop_all().await;
 }
 
@@ -319,7 +322,7 @@ async fn a_closed_directory_makes_a_placement_that_has_forgotten_the_rise_repeat
     assert!(upgrade.status().await.summary.contains("member n1 has not closed its data directory"));
     upgrade.close_members();
     upgrade.wait().await;
-    assert_eq!(upgrade.status().await.cluster_version, "0.7");
+    assert_eq!(upgrade.status().await.cluster_version, CURRENT.to_string());
     upgrade.group.stop_all().await;
 }
 
@@ -329,12 +332,12 @@ async fn stores_and_proxies_of_other_releases_are_refused_by_name_and_leave_no_r
     let listed = async |upgrade: &Upgrade| {
         upgrade.group.leader().await.context.replica.read(|state| (state.stores().count(), state.proxies().len()))
     };
-    assert!(upgrade.register(UNSTATED, "0.4.0+abc").await.starts_with("store v0.4.0+abc runs braid 0.4, but"));
-    assert!(upgrade.register("0.8.0", "0.8.0").await.contains("one release at a time"));
+    assert!(upgrade.register(UNSTATED, "0.4.0+abc").await.starts_with("store v0.4.0+abc runs braid 0.6 or older, but"));
+    assert!(upgrade.register(&NEXT.to_string(), &NEXT.to_string()).await.contains("one release at a time"));
     let running = upgrade.heartbeat(UNSTATED, StoreHeartbeatRequest::default()).await.failed;
-    assert!(running.starts_with("store s runs braid 0.5 or older"), "{running}");
-    let why = upgrade.proxy_beat(UNSTATED, false, false).await.expect_err("it is too old");
-    assert!(why.starts_with("proxy p runs braid 0.5 or older"), "{why}");
+    assert!(running.starts_with("store s runs braid 0.6 or older"), "{running}");
+    let why = upgrade.proxy_beat(UNSTATED, false).await.expect_err("it is too old");
+    assert!(why.starts_with("proxy p runs braid 0.6 or older"), "{why}");
     assert_eq!(upgrade.health("wrong_release").await, [format!("warning: {why}")]);
     assert_eq!(listed(&upgrade).await, (1, 0));
 
@@ -342,25 +345,14 @@ async fn stores_and_proxies_of_other_releases_are_refused_by_name_and_leave_no_r
     upgrade.store_runs(Some(Runs::Closed));
     upgrade.close_members();
     upgrade.wait().await;
-    assert!(upgrade.register(UNSTATED, "0.6.0").await.contains("runs braid 0.6, but the cluster version is 0.7"));
-    assert!(upgrade.proxy_beat(UNSTATED, true, false).await.is_err());
+    let why = upgrade.register(&PREVIOUS.to_string(), &PREVIOUS.to_string()).await;
+    assert!(why.contains(&format!("runs braid {PREVIOUS}, but the cluster version is {CURRENT}")), "{why}");
+    assert!(upgrade.proxy_beat(&PREVIOUS.to_string(), false).await.is_err());
     assert_eq!(listed(&upgrade).await, (1, 0));
-    assert_eq!(upgrade.register("0.8.0", "0.8.0").await, "");
+    assert_eq!(upgrade.register(&NEXT.to_string(), &NEXT.to_string()).await, "");
 
     assert_eq!((upgrade.hold().await.as_str(), upgrade.status().await.is_held), ("", true));
     assert_eq!((upgrade.finalize().await.as_str(), upgrade.status().await.is_held), ("", false));
-    upgrade.group.stop_all().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_proxy_that_is_too_old_and_has_served_before_is_made_to_reject_changes() {
-    let mut upgrade = Upgrade::start(1).await;
-    assert_eq!(upgrade.proxy_beat(UNSTATED, true, false).await, Ok(()));
-    let beat = ProxyHeartbeatRequest { member_id: 50, name: "p".into(), ..Default::default() };
-    let answer = upgrade.group.leader().await.service().proxy_heartbeat(stating(UNSTATED, beat)).await;
-    let alarms = answer.expect("a refusal would leave it with its last response").into_inner().alarms;
-    assert_eq!(alarms, [RaisedAlarm { member_id: 50, kind: AlarmType::Corrupt.into() }]);
-    assert_eq!(upgrade.health("wrong_release").await.len(), 1);
     upgrade.group.stop_all().await;
 }
 
@@ -370,14 +362,15 @@ async fn a_new_member_of_another_release_is_refused_before_its_name_is_stored() 
     let member_id = upgrade.add_member(true).await;
     // It answers the leader, and this test makes its requests.
     upgrade.group.net.deafen(member_id);
-    upgrade.group.net.disguise(member_id, Some(as_0_5));
+    upgrade.group.net.disguise(member_id, Some(as_0_6));
     upgrade.start_added(member_id).await;
     let leader = &upgrade.group.leader().await.context;
-    let answers = join_all([UNSTATED, "0.8.0"].map(async |release| {
+    let next = NEXT.to_string();
+    let answers = join_all([UNSTATED, next.as_str()].map(async |release| {
         let request = JoinRequest { cluster_id: CLUSTER.0, member_id, name: "n9".into(), ..Default::default() };
         MembersService::new(Arc::clone(leader)).join(stating(release, request)).await.expect("answered").into_inner()
     }));
-    for (answer, release) in answers.await.iter().zip(["0.5 or older", "0.8"]) {
+    for (answer, release) in answers.await.iter().zip(["0.6 or older", next.as_str()]) {
         assert!(answer.waits.starts_with(&format!("member n9 runs braid {release}, but")), "{answer:?}");
     }
     assert_eq!(leader.members().len(), 3);
@@ -385,35 +378,42 @@ async fn a_new_member_of_another_release_is_refused_before_its_name_is_stored() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_restarts_with_too_old_a_release_has_no_vote_until_it_is_upgraded() {
+async fn a_member_that_restarts_with_too_old_a_release_counts_as_down() {
     let mut upgrade = Upgrade::start(3).await;
-    let (leader, old) = (upgrade.group.leader().await.id(), upgrade.group.follower().await);
-    upgrade.group.net.disguise(old, Some(as_0_5));
+    let old = upgrade.group.follower().await;
+    upgrade.group.net.disguise(old, Some(as_0_6));
     upgrade.wait().await;
     let findings = upgrade.health("member_down").await;
-    assert!(findings[0].contains(&format!("n{old} runs braid 0.5 or older")), "{findings:?}");
-    upgrade.group.kill(leader).await;
-    sleep(A_WHILE).await;
-    assert!(!upgrade.group.members.values().any(PlacementDriver::leads));
-    upgrade.group.net.disguise(old, None);
-    upgrade.group.leader().await;
+    assert!(findings[0].contains(&format!("n{old} runs braid 0.6 or older")), "{findings:?}");
     upgrade.group.stop_all().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_cursors_can_be_set_only_after_the_rise() {
+async fn a_version_below_the_previous_release_rises_to_it_and_no_further() {
+    let mut group = Group::start_with(3, |config, _| config.first_version = ClusterVersion::INITIAL).await;
+    assert_eq!(group.register(newcomer("s")).await.failed, "");
+    sleep(A_WHILE).await;
+    for member in group.members.values() {
+        assert_eq!(member.context.replica.read(|state| state.cluster_version()), ClusterVersion::PREVIOUS);
+        assert_eq!(member.context.versions.known(), VersionState::at(ClusterVersion::PREVIOUS));
+    }
+    group.stop_all().await;
+}
+
+/// `Gate::Since0_8`
+#[tokio::test(start_paused = true)]
+async fn an_eviction_is_also_a_label_until_the_version_rises() {
     let mut upgrade = Upgrade::start(1).await;
-    let set = async |prefix: &str| {
-        let settings = [("history-cursors".to_owned(), prefix.to_owned())].into();
-        let request = Request::new(SchedulerSetRequest { settings, ..Default::default() });
-        upgrade.during(upgrade.admin().await.scheduler_set(request)).await.expect("answered").into_inner().failed
+    let labels = [("evict-leaders".to_owned(), "true".to_owned())].into();
+    let request = Request::new(StoreSetRequest { store_id: upgrade.store, labels, ..Default::default() });
+    assert_eq!(upgrade.admin().await.store_set(request).await.expect("answered").into_inner().failed, "");
+    let listed = async || {
+        let answer = upgrade.admin().await.store_list(Request::new(StoreListRequest {})).await;
+        let state = answer.expect("answered").into_inner().stores.remove(0);
+        (state.evicts_leaders, state.store.expect("it has one").labels.contains_key("evict-leaders"))
     };
-    assert!(set("feeds/").await.ends_with("`braid admin upgrade finalize`"));
-    assert_eq!(set("").await, "");
-    assert_eq!(upgrade.finalize().await, "");
-    upgrade.store_runs(Some(Runs::Closed));
-    upgrade.close_members();
-    upgrade.wait().await;
-    assert_eq!(set("feeds/").await, "");
+    assert_eq!(listed().await, (Some(true), true));
+    upgrade.commit(Op::RaiseVersion(CURRENT.to_wire())).await;
+    assert_eq!(listed().await, (Some(true), false));
     upgrade.group.stop_all().await;
 }

@@ -236,12 +236,6 @@ impl ClusterView<'_> {
         ids.into_iter().map(|id| self.name(id)).collect::<Vec<_>>().join(", ")
     }
 
-    /// The severity of a risk that schedulers start to remove with `Gate::Since0_7`. A warning would stop a rolling upgrade before that.
-    fn severity_since_0_7(&self) -> FindingSeverity {
-        let is_open = self.context.replica.read(crate::membership::growth::is_allowed);
-        if is_open { FindingSeverity::Warning } else { FindingSeverity::Notice }
-    }
-
     fn dispatch(&self) -> &OperatorDispatcher {
         &self.leader_cache.dispatch
     }

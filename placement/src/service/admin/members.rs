@@ -156,7 +156,7 @@ pub fn without_leader(context: &PlacementContext, members: Vec<MemberState>) -> 
     let text = leaderless(me.map_or("", |me| &me.name), &members);
     let mut found = HealthFindings::default();
     found.outage(Kind::NoPlacementLeader, text);
-    // Without the release, the caller would take this member for one of 0.6, and might refuse its answer.
+    // Without the release, the caller would take this member for one that is too old, and refuse its answer.
     let (cluster_id, release) = (context.cluster_id.0, Release::CURRENT.to_wire());
     HealthResponse {
         header: Some(PlacementHeader { cluster_id, release, ..PlacementHeader::default() }),

@@ -8,7 +8,6 @@ use braid_control::pb::{
 };
 use braid_planner::schedulers::leader_zones;
 use braid_planner::{Planner, SchedulerKind, SchedulerSettings, settings};
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::{RegionId, Term};
 
 use super::{AdminFailure, not_committed, texts};
@@ -123,13 +122,6 @@ async fn set_scheduling(
     }
     let then = defaults(context).with(settings.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
     check_leaders(context, term, &request, &then)?;
-    if !then.history_cursors.is_empty() && !context.cluster_version().allows(Gate::Since0_7) {
-        return Err(format!(
-            "{} cannot be set yet, because a placement leader of the previous release would compact regardless: upgrade every process, \
-             and run `braid admin upgrade finalize`",
-            settings::HISTORY_CURSORS
-        ));
-    }
     let is_repair = |names: &[String]| names.iter().any(|name| name == SchedulerKind::Repair.name());
     // Without the setting, the number follows that of the servers, not the one with which the cluster started.
     let is_chosen = settings.contains_key("replicas") || request.settings.contains_key("replicas");

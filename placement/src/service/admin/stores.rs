@@ -9,6 +9,7 @@ use braid_control::pb::{
 };
 use braid_planner::map::WEIGHT_MIN;
 use braid_planner::{SchedulerKind, StoreView};
+use braid_proto::cluster_version::Gate;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::length_limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use braid_proto::text::counted;
@@ -31,7 +32,15 @@ pub fn list(context: &PlacementContext, term: Term) -> Vec<StoreState> {
     let records: Vec<StoreRecord> = context.replica.read(|state| state.stores().cloned().collect());
     let leader_cache = context.leader_cache(term);
     let unknown = leader_cache.dispatch.complete_map().err().unwrap_or_default();
-    records.into_iter().map(|record| state(&leader_cache, record, &unknown)).collect()
+    let mut listed: Vec<StoreState> =
+        records.into_iter().map(|record| state(&leader_cache, record, &unknown)).collect();
+    // A proxy of 0.7.0 drops the field, and its console shows only this label.
+    if !context.cluster_version().allows(Gate::Since0_8) {
+        for state in listed.iter_mut().filter(|state| state.evicts_leaders == Some(true)) {
+            state.store.get_or_insert_default().labels.insert(EVICT_LABEL.0.to_owned(), EVICT_LABEL.1.to_owned());
+        }
+    }
+    listed
 }
 
 /// `unknown`: why there may be regions that depend on a store, but are not known.
@@ -53,10 +62,9 @@ fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> Stor
         waits_for: drain_waits(&leader_cache.dispatch, id),
         seconds_left: planner.seconds_for(held.bytes, now_ms).filter(|_| goes_on()).unwrap_or(0),
     });
-    let mut store = record.as_seen();
-    store.labels.extend(record.evicts_leaders.then(|| (EVICT_LABEL.0.to_owned(), EVICT_LABEL.1.to_owned())));
     StoreState {
-        store: Some(store),
+        store: Some(record.as_seen()),
+        evicts_leaders: Some(record.evicts_leaders),
         stats: leader_cache.liveness.stats(id),
         state: if record.removed.is_some() { "removed" } else { leader_cache.liveness.state(id, now) }.to_owned(),
         seconds_since_heartbeat: leader_cache.liveness.unresponsive_across_terms(id, now).as_secs(),
@@ -95,8 +103,8 @@ pub async fn set(context: &PlacementContext, term: Term, request: StoreSetReques
     if request.drain == Some(true) && record.drain.is_none() {
         begun = Some(begin_drain(context, term, id, &[])?);
     }
-    let StoreSetRequest { store_id, mut labels, weight, drain } = request;
-    let evict_leaders = take_eviction(&mut labels, &record);
+    let StoreSetRequest { store_id, mut labels, weight, drain, evict_leaders } = request;
+    let evict_leaders = evict_leaders.or(take_eviction(&mut labels, &record));
     let set = SetStore { store_id, labels, weight, drain, begun, evict_leaders };
     context.commit_locked(turn, term, Op::SetStore(set.clone())).await.map_err(not_committed)?;
     // A command may repeat a drain, only to follow it.
@@ -107,7 +115,7 @@ pub async fn set(context: &PlacementContext, term: Term, request: StoreSetReques
 }
 
 /// Whether the `labels` of a request start or stop an eviction. Any other value under that name is an ordinary label, and replaces an
-/// eviction as it would replace a label.
+/// eviction as it would replace a label. `Gate::Since0_8`: commands of 0.7.0 send only this label, and those of 0.8 send it beside the field.
 fn take_eviction(labels: &mut HashMap<String, String>, record: &StoreRecord) -> Option<bool> {
     let value = labels.get(EVICT_LABEL.0)?;
     let starts = value == EVICT_LABEL.1;

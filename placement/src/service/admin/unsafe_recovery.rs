@@ -6,7 +6,6 @@ use std::time::Duration;
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::{ChosenCopy, LostRegion, LostStore, RecoverRequest, RecoverResponse, Recovery, RegionCopy};
 use braid_planner::{RegionView, UnreportedRange, UnreportedRanges};
-use braid_proto::cluster_version::Gate;
 use braid_proto::error;
 use braid_proto::frozen_text::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
@@ -106,11 +105,8 @@ pub async fn run_unattended(context: &PlacementContext, term: Term) {
 /// Has a store create the empty regions that were decided. Can be repeated.
 async fn create_empty(context: &PlacementContext, term: Term) -> Result<(), String> {
     let empty = context.replica.read(|state| state.recovery().copies.iter().find(|it| it.region_id == 0).cloned());
-    // Otherwise a watch on the lost keys could resume there. A store of 0.6.0 reports no floor.
-    let floor_min = context.replica.read(|state| {
-        let ends_watches = state.cluster_version().allows(Gate::Since0_7) && !state.closed_by().restore;
-        if ends_watches { state.marks().boundary() } else { 0 }
-    });
+    // Otherwise a watch on the lost keys could resume there.
+    let floor_min = context.replica.read(|state| if state.closed_by().restore { 0 } else { state.marks().boundary() });
     let is_due = |chosen: &ChosenCopy| {
         let leader_cache = context.leader_cache(term);
         let floor = leader_cache.store_floors.get(&StoreId(chosen.store_id)).copied().unwrap_or(0);

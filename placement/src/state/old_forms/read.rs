@@ -47,7 +47,7 @@ pub fn entry(state: &mut PlacementState, op: Op) -> Result<Vec<Op>, OldFormError
     })
 }
 
-/// Completes a `state` that was loaded from the rows of a cluster of version 0.6. `proxies` are those in its row `c`.
+/// Completes a `state` that was loaded from rows in the old forms. `proxies` are those in its row `c`.
 pub fn rows(state: &mut PlacementState, proxies: Vec<ProxyMember>) -> Result<(), OldFormError> {
     state.proxies = proxies.into_iter().map(|proxy| (proxy.member_id, proxy)).collect();
     for record in state.stores.values_mut() {
@@ -64,6 +64,12 @@ pub fn rows(state: &mut PlacementState, proxies: Vec<ProxyMember>) -> Result<(),
         state.apply_typed(op);
     }
     Ok(())
+}
+
+/// Completes a `state` that was loaded from converted rows, at cluster version 0.6.
+pub fn backup_names(state: &mut PlacementState) {
+    let names = take(&mut state.scheduling.paused).into_iter();
+    (state.old_backup_names, state.scheduling.paused) = names.partition(|name| name.starts_with(BACKUP_STATE_PREFIX));
 }
 
 fn members(mut member_list: MemberList) -> [Op; 2] {

@@ -1,26 +1,25 @@
-//! The old forms against literal data of 0.6.0 and a model of its members, and their conversion.
+//! The old forms against literal data of 0.6.0, and their conversion.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_common::version_tracker::VersionState;
 use braid_control::alarm::{OLD_RESTORE_ALARM, UNFINISHED_MOVE};
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::{
-    AdmitStore, ChangeNotes, DestinationHold, FoundCluster, HistoryHold, HistoryHolds, PendingUpgrade, PlannerNote,
-    ProxyListed, QuotaLimit, RestoreCheckpoint, RestoreState, SetQuotas, SetScheduling, SetStore, Standby,
-    StoredCluster, StoredLabel, StoredNotes, StoredScheduling, StoredStore, StoredVersion,
+    AdmitStore, FoundCluster, HistoryHold, PendingUpgrade, PlannerNote, ProxyListed, QuotaLimit, RestoreCheckpoint,
+    RestoreState, SetScheduling, SetStore, Standby, StoredCluster, StoredLabel, StoredNotes, StoredScheduling,
+    StoredStore, StoredVersion,
 };
 use braid_planner::handover_notes::HandoverNote;
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{ClosedBy, MemberList, ProxyMember, RaisedAlarm};
-use braid_scripts::rng::TestRng;
 use prost::Message;
 
 use super::read::OldFormError;
-use super::write;
-use crate::state::rows::{StateRow, StateRowError, stored_labels};
+use crate::state::rows::{StateRow, StateRowError};
 use crate::state::tests::Member;
 use crate::state::{PlacementApplyResult, PlacementState};
 
@@ -123,12 +122,11 @@ fn every_old_row_is_read_and_the_rise_converts_it() {
     let mut member = opened_from_0_6_0();
     check_typed(&member.state);
     assert_eq!(member.state.cluster_version(), ClusterVersion::INITIAL);
-    assert_eq!(write::proxy_alarms(&member.state), [OLD_RESTORE_ALARM, FULL, UNFINISHED_MOVE]);
 
-    assert_eq!(member.apply(rise()), PlacementApplyResult::Done);
+    let overdue = member.state.overdue_rise().expect("a release was skipped");
+    assert_eq!(member.apply(overdue), PlacementApplyResult::Done);
     check_typed(&member.state);
-    assert_eq!(member.state.cluster_version(), ClusterVersion::CURRENT);
-    assert_eq!(write::proxy_alarms(&member.state), [FULL, UNFINISHED_MOVE]);
+    assert_eq!((member.state.cluster_version(), member.state.overdue_rise()), (ClusterVersion::PREVIOUS, None));
     assert_eq!(String::from_iter(member.disk.keys().map(|key| char::from(key[0]))), "cfghkmnpqsssvy");
     let cluster: StoredCluster = stored(&member, &StateRow::Cluster);
     assert_eq!((cluster.format, cluster.old_proxies), (2, vec![]));
@@ -173,27 +171,25 @@ fn every_old_entry_is_read_when_the_log_is_replayed_and_after_the_rise() {
     assert_eq!(disks.len(), 1, "the rows do not depend on when the version rose");
 }
 
+/// [`Member::apply`] checks after each entry that a restart finds the same state.
 #[test]
-fn a_change_of_holds_removes_the_name_as_0_6_0_has_spelt_it() {
-    let member = opened_from_0_6_0();
-    let Op::SetScheduling(set) = write::entry(&member.state, Op::SetHolds(HistoryHolds::default())) else {
-        panic!("a member of 0.6.0 would stop")
-    };
-    assert_eq!((set.pause.len(), set.resume), (1, vec![backup_name()]));
+fn old_entries_are_applied_to_converted_rows_as_to_the_old_ones() {
+    let mut member = opened_from_0_6_0();
+    member.apply(Op::SetScheduling(SetScheduling::default()));
+    check_typed(&member.state);
+    assert_eq!(stored::<StoredCluster>(&member, &StateRow::Cluster).format, 3);
+    member.apply(Op::SetScheduling(SetScheduling { resume: vec![backup_name()], ..Default::default() }));
+    assert_eq!((member.state.holds().len(), member.state.restore()), (0, &RestoreState::default()));
 }
 
 #[test]
-fn a_leader_of_0_6_0_keeps_the_hold_and_restarts_the_time_until_the_rise() {
+fn the_rise_of_an_earlier_upgrade_closes_no_directory_to_the_previous_release() {
     let mut member = founded(ClusterVersion::INITIAL);
-    let upgrade = PendingUpgrade { is_held: true, ready_seconds: 600, is_finalizing: true };
-    member.apply(write::entry(&member.state, Op::SetUpgrade(upgrade)));
-    assert_eq!(member.state.upgrade(), upgrade);
-    // That leader deletes the notes that it does not know, and replaces every state of backups.
-    let mut resume = stored::<StoredScheduling>(&member, &StateRow::Scheduling).paused;
-    resume.retain(|name| name.starts_with("note ") || name.starts_with("backup-state "));
-    member.apply(Op::SetScheduling(SetScheduling { resume, ..Default::default() }));
-    assert_eq!(member.state.upgrade(), PendingUpgrade { ready_seconds: 0, ..upgrade });
-    member.apply(rise());
+    let pause = ["upgrade-held", "upgrade-finalizing", "note upgrade-ready 600"].map(str::to_owned).into();
+    member.apply(Op::SetScheduling(SetScheduling { pause, ..Default::default() }));
+    assert_eq!(member.state.upgrade(), PendingUpgrade { is_held: true, ready_seconds: 600, is_finalizing: true });
+    assert_eq!(member.state.version_state(), Some(VersionState::at(ClusterVersion::PREVIOUS)));
+    member.apply(member.state.overdue_rise().expect("a release was skipped"));
     assert_eq!(member.state.upgrade(), PendingUpgrade::default());
 }
 
@@ -265,159 +261,4 @@ fn rows_that_cannot_be_decoded_are_an_error() {
     let mut member = new();
     member.disk.remove(&StateRow::Version.key());
     assert_eq!(PlacementState::load(&member.disk), Err(StateRowError::Missing(StateRow::Version)));
-}
-
-/// What a member of 0.6.0 keeps of the entries with old forms. It does not interpret them.
-#[derive(Default)]
-struct OldMember {
-    paused: BTreeSet<String>,
-    settings: BTreeMap<String, String>,
-    proxies: BTreeMap<u64, ProxyMember>,
-    member_list: MemberList,
-    set_labels: BTreeMap<u64, BTreeMap<String, String>>,
-}
-
-impl OldMember {
-    fn apply(&mut self, op: Op) {
-        match op {
-            Op::SetScheduling(set) => {
-                self.paused.extend(set.pause);
-                self.paused.retain(|name| !set.resume.contains(name));
-                self.settings.extend(set.settings);
-                self.settings.retain(|_, value| !value.is_empty());
-            }
-            Op::FoundCluster(FoundCluster { old_proxy: Some(ProxyListed { member: Some(proxy), gone }), .. }) => {
-                self.proxies.remove(&proxy.member_id);
-                self.proxies.extend((!gone).then_some((proxy.member_id, proxy)));
-            }
-            Op::OldSetMembers(member_list) => self.member_list = member_list,
-            Op::SetStore(set @ SetStore { evict_leaders: None, .. }) => {
-                self.set_labels.entry(set.store_id).or_default().extend(set.labels);
-            }
-            op => panic!("a member of 0.6.0 does not know {op:?}"),
-        }
-    }
-
-    /// Checks that `member` has the rows that this one would write, so that either can send the other a raft snapshot.
-    fn check_rows(&self, member: &Member) {
-        assert!(member.disk.keys().all(|key| b"cmps".contains(&key[0])), "a member of 0.6.0 knows every row");
-        let (paused, settings) = (self.paused.iter().cloned().collect(), stored_labels(&self.settings));
-        assert_eq!(stored::<StoredScheduling>(member, &StateRow::Scheduling), StoredScheduling { paused, settings });
-        let cluster: StoredCluster = stored(member, &StateRow::Cluster);
-        assert_eq!((cluster.format, cluster.old_proxies), (1, self.proxies.values().cloned().collect()));
-        let member_list = member.disk.get(&StateRow::MemberList.key()).cloned().unwrap_or_default();
-        assert_eq!(member_list, self.member_list.encode_to_vec());
-        for (id, labels) in &self.set_labels {
-            let store: StoredStore = stored(member, &StateRow::Store(StoreId(*id)));
-            assert_eq!((store.set_labels, store.evicts_leaders), (stored_labels(labels), false));
-        }
-    }
-}
-
-fn random_note(rng: &mut TestRng) -> PlannerNote {
-    let (region, store) = (RegionId(rng.below(3)), StoreId(1 + rng.below(2)));
-    let note = match rng.roll(4) {
-        0 => HandoverNote::Spreading,
-        1 => HandoverNote::Strength { store, percent: rng.below(101) as u32 },
-        2 => HandoverNote::Leader { region, store },
-        _ => HandoverNote::Move {
-            region,
-            by: rng.choose(&["admin", "balance-replicas"]).to_owned(),
-            stores: (1..=rng.below(4)).map(StoreId).collect(),
-            leader: rng.one_in(2).then_some(store),
-        },
-    };
-    note.to_stored()
-}
-
-fn random_op(rng: &mut TestRng, state: &PlacementState) -> Op {
-    match rng.roll(10) {
-        0 => Op::ListProxy(ProxyListed { member: Some(proxy(50 + rng.below(3))), gone: rng.one_in(3) }),
-        1 => {
-            let alarms = Vec::from_iter(rng.one_in(2).then_some(FULL));
-            Op::SetMembers(MemberList { alarms, replicas_max: rng.below(8) as u32, ..Default::default() })
-        }
-        2 => Op::SetClosedBy(ClosedBy { restore: rng.one_in(2), migration: rng.one_in(2) }),
-        3 => {
-            let prefix: Vec<u8> = (0..=rng.roll(2)).map(|_| rng.choose(b"a\\\" \xff")).collect();
-            let limit_bytes = rng.choose(&[None, Some(0), Some(8 << 20)]);
-            Op::SetQuotas(SetQuotas { quotas: vec![QuotaLimit { prefix: prefix.into(), limit_bytes }] })
-        }
-        4 => {
-            let holds = (0..rng.roll(3)).map(|_| HistoryHold {
-                revision: rng.below(100) as i64,
-                renewed_ms: rng.draw(),
-                destination: rng.one_in(2).then(|| DestinationHold { name: rng.text(5), ..Default::default() }),
-            });
-            Op::SetHolds(HistoryHolds { holds: holds.collect() })
-        }
-        5 => Op::SetRestore(RestoreState {
-            checkpoint: rng.one_in(2).then(checkpoint),
-            fills: rng.below(3),
-            ..Default::default()
-        }),
-        6 => {
-            let removed = state.notes().iter().filter(|_| rng.one_in(2)).map(HandoverNote::to_stored).collect();
-            Op::ChangeNotes(ChangeNotes { added: (0..rng.roll(3)).map(|_| random_note(rng)).collect(), removed })
-        }
-        7 => Op::SetUpgrade(PendingUpgrade {
-            is_held: rng.one_in(2),
-            ready_seconds: rng.choose(&[0, 900, 1_200]),
-            is_finalizing: rng.one_in(2),
-        }),
-        8 => {
-            let (evict_leaders, value) = rng.choose(&[(true, None), (false, Some("")), (false, Some("soon"))]);
-            let labels = value.map(|value| ("evict-leaders".to_owned(), value.to_owned())).into_iter().collect();
-            let (store_id, evict_leaders) = (1 + rng.below(2), Some(evict_leaders));
-            Op::SetStore(SetStore { store_id, labels, evict_leaders, ..Default::default() })
-        }
-        _ => {
-            let [pause, resume] = [(); 2].map(|()| vec![rng.choose(&["merge", "hot", "split"]).to_owned()]);
-            let settings = [("replicas".to_owned(), rng.choose(&["", "5"]).to_owned())].into();
-            Op::SetScheduling(SetScheduling { pause, resume, settings })
-        }
-    }
-}
-
-/// Random changes go through the old forms to a member of each release, and as they are to a cluster that never had those forms.
-#[test]
-fn the_old_forms_lose_nothing_and_all_members_agree() {
-    for seed in 1..=200 {
-        println!("seed {seed}");
-        let mut rng = TestRng::new(seed);
-        let (mut leader, mut old) = (founded(ClusterVersion::INITIAL), OldMember::default());
-        let (mut follower, mut typed) = (leader.clone(), founded(ClusterVersion::CURRENT));
-        for _ in 0..rng.roll(60) {
-            let op = random_op(&mut rng, &leader.state);
-            let entry = write::entry(&leader.state, op.clone());
-            assert_eq!(leader.apply(entry.clone()), typed.apply(op));
-            follower.apply(entry.clone());
-            old.apply(entry);
-            old.check_rows(&leader);
-            let unversioned = PlacementState {
-                version: ClusterVersion::CURRENT,
-                old_backup_names: BTreeSet::new(),
-                ..leader.state.clone()
-            };
-            assert_eq!(unversioned, typed.state);
-            if rng.one_in(10) {
-                follower = Member { state: PlacementState::load(&leader.disk).expect("a snapshot"), ..leader.clone() };
-            }
-        }
-
-        // One change is proposed before the rise, and applied after it. The rise itself holds the lock that `SetUpgrade` needs.
-        let op =
-            std::iter::repeat_with(|| random_op(&mut rng, &leader.state)).find(|op| !matches!(op, Op::SetUpgrade(_)));
-        let op = op.expect("there is no end");
-        let late = write::entry(&leader.state, op.clone());
-        typed.apply(Op::SetUpgrade(PendingUpgrade::default()));
-        typed.apply(op);
-        for member in [&mut leader, &mut follower] {
-            member.apply(rise());
-            member.apply(late.clone());
-            assert_eq!(member.disk, typed.disk);
-        }
-        let op = random_op(&mut rng, &leader.state);
-        assert_eq!(write::entry(&leader.state, op.clone()), op, "no old form is written after the rise");
-    }
 }

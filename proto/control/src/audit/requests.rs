@@ -119,6 +119,9 @@ recorded! {
         if let Some(drain) = it.drain {
             record.display("drain", drain);
         }
+        if let Some(evict_leaders) = it.evict_leaders {
+            record.display("evict_leaders", evict_leaders);
+        }
     };
     pb::StoreRemoveRequest => |it, record| record.display("store", it.store_id).display("force", it.force);
     pb::AdminSplitRequest => |it, record| record.display("region", it.region_id).text("key", etcd_key(&it.key));

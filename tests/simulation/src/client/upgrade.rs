@@ -1,20 +1,19 @@
 //! An administrator that raises the cluster version during the faults, and checks that no state is lost by that.
 //!
-//! The cluster starts at the previous version, so placement writes that version's entries and rows. The administrator evicts a store's
+//! The cluster starts at the previous version, so the gate of this release is closed. The administrator evicts a store's
 //! leaders, changes a setting, and adds quotas before, during and after the rise. All servers run this program.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use braid_control::admin::EVICT_LABEL;
 use braid_control::pb::admin_client::AdminClient;
 use braid_control::pb::{
     QuotaListRequest, SchedulerListRequest, SchedulerSetRequest, StoreListRequest, StoreRemoveRequest, StoreSetRequest,
     UpgradeFinalizeRequest, UpgradeHoldRequest, UpgradeStatus, UpgradeStatusRequest,
 };
 use braid_judges::Random;
-use braid_member::data_dir::identity::{FORMAT, IDENTITY_FILE};
+use braid_member::data_dir::identity::IDENTITY_FILE;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::etcd::etcdserverpb::MemberListRequest;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
@@ -46,7 +45,7 @@ impl SimSetup {
     }
 
     pub(crate) fn first_version(&self) -> ClusterVersion {
-        if self.upgrades() { ClusterVersion::INITIAL } else { ClusterVersion::CURRENT }
+        if self.upgrades() { ClusterVersion::PREVIOUS } else { ClusterVersion::CURRENT }
     }
 }
 
@@ -90,7 +89,7 @@ impl Upgrader {
         self.check_state(evicted, &members).await;
         *self.clients.busy.borrow_mut() -= 1;
 
-        // Servers have restarted from the converted rows meanwhile.
+        // Servers have restarted at the new version meanwhile.
         while !*self.clients.healed.borrow() {
             sleep(PAUSE).await;
         }
@@ -126,7 +125,7 @@ impl Upgrader {
         for server in 1..=self.clients.servers {
             let path = self.clients.cluster_state.machine(server).dir.lock().dir.join(IDENTITY_FILE);
             let identity = fs::read_to_string(path).unwrap_or_default();
-            if !identity.contains(&format!("format = {FORMAT}\n")) {
+            if !identity.contains(&format!("min-release = \"{}\"\n", ClusterVersion::CURRENT)) {
                 self.clients
                     .violated("open directory", format!("the version has risen, and n{server} has {identity:?}"));
             }
@@ -144,8 +143,8 @@ impl Upgrader {
         let is_set = settings.iter().any(|setting| (&*setting.name, &*setting.value) == SETTING);
         self.check(is_set, || format!("{SETTING:?} is not among {settings:?}"));
         let stores = self.until_done(async |mut admin| admin.store_list(StoreListRequest {}).await).await.into_inner();
-        let stores = stores.stores.into_iter().filter_map(|state| state.store);
-        let evicting: Vec<u64> = stores.filter(|it| it.labels.contains_key(EVICT_LABEL.0)).map(|it| it.id).collect();
+        let evicting = stores.stores.into_iter().filter(|state| state.evicts_leaders == Some(true));
+        let evicting: Vec<u64> = evicting.filter_map(|state| state.store).map(|store| store.id).collect();
         self.check(evicting == [evicted], || {
             format!("the leaders of {evicting:?} are evicted, not those of {evicted}")
         });
@@ -219,9 +218,7 @@ async fn evict_a_store(mut admin: Admin) -> Result<u64, Status> {
     let stores = admin.store_list(StoreListRequest {}).await?.into_inner().stores;
     let stores = stores.into_iter().filter(|state| state.state != "removed").filter_map(|state| state.store);
     let store_id = stores.map(|store| store.id).min().unwrap_or_default();
-    let labels = [(EVICT_LABEL.0.to_owned(), EVICT_LABEL.1.to_owned())].into();
-    done(
-        admin.store_set(StoreSetRequest { store_id, labels, ..StoreSetRequest::default() }).await?.into_inner().failed,
-    )?;
+    let request = StoreSetRequest { store_id, evict_leaders: Some(true), ..StoreSetRequest::default() };
+    done(admin.store_set(request).await?.into_inner().failed)?;
     Ok(store_id)
 }

@@ -10,7 +10,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     match growth::pending_replicas(cluster_view.context, cluster_view.dispatch()) {
         Some(growth) if growth.obstacle.is_some_and(|obstacle| obstacle != GrowthObstacle::Unavailable) => {
             let text = describe_growth(cluster_view.leader_cache, growth);
-            found.add(Kind::ReplicaCount, cluster_view.severity_since_0_7(), text);
+            found.warning(Kind::ReplicaCount, text);
         }
         None if cluster_view.settings().config.keeps_only_copies => only_copies(cluster_view, found),
         _ => {}
@@ -25,7 +25,7 @@ fn only_copies(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let advice = "add a third store for three replicas, or accept the risk with `braid admin scheduler set replicas=1`";
     if holding.len() > 1 {
         let text = format!("regions have one replica, so the loss of any of {} loses data: {advice}", names(&holding));
-        found.add(Kind::ReplicaCount, cluster_view.severity_since_0_7(), text);
+        found.warning(Kind::ReplicaCount, text);
     } else if !holding.is_empty() && !empty.is_empty() {
         let text = format!("{} gets no data, because it would hold the only replica: {advice}", names(&empty));
         found.add(Kind::ReplicaCount, FindingSeverity::Notice, text);

@@ -47,7 +47,7 @@ fn check_domains(cluster_view: &ClusterView<'_>, path: &[String], label: &str, f
         if domain.is_empty() {
             let is_lacking = |store: &&StoreView| !store.labels.contains_key(label) && !store.replicas.is_empty();
             let lacking = cluster_view.names(present(cluster_view).filter(is_lacking).map(|store| store.id));
-            found.add(Kind::ZoneRisk, cluster_view.severity_since_0_7(), format!(
+            found.warning(Kind::ZoneRisk, format!(
                 "the loss of one {kind} may cause quorum loss in {regions}, because the {kind} of {lacking} is unknown: run `braid admin \
                  store label STORE {label}=NAME` for each"
             ));

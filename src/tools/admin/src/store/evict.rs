@@ -1,4 +1,4 @@
-//! `braid admin store evict-leaders`: sets or removes the label with which a store gives its leaders away, and can follow them.
+//! `braid admin store evict-leaders`: starts or stops the eviction of a store's leaders, and can follow them.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ pub async fn begin(
 ) -> Result<()> {
     let SchedulerState { name, paused, .. } = scheduler(connection).await?;
     ensure!(!paused, "no leader would move, because {name} is paused: run `braid admin scheduler resume {name}`");
-    label(connection, store, EVICT_LABEL.1, "evict").await?;
+    set_eviction(connection, store, true).await?;
     if !wait.wait {
         return Ok(());
     }
@@ -62,12 +62,14 @@ fn is_stalled(last_change: &mut (u32, Instant), left: u32, now: Instant) -> bool
 
 /// Lets the store lead again.
 pub async fn stop(connection: &mut AdminSession, store: &StoreStateView) -> Result<()> {
-    label(connection, store, "", "stop evicting").await
+    set_eviction(connection, store, false).await
 }
 
-async fn label(connection: &mut AdminSession, store: &StoreStateView, value: &str, verb: &str) -> Result<()> {
+async fn set_eviction(connection: &mut AdminSession, store: &StoreStateView, evicts: bool) -> Result<()> {
+    let (value, verb) = if evicts { (EVICT_LABEL.1, "evict") } else { ("", "stop evicting") };
+    // `Gate::Since0_8`: a server of 0.7.0 knows only this label.
     let labels = [(EVICT_LABEL.0.to_owned(), value.to_owned())].into();
-    let request = StoreSetRequest { store_id: store.id, labels, ..Default::default() };
+    let request = StoreSetRequest { store_id: store.id, evict_leaders: Some(evicts), labels, ..Default::default() };
     connection.execute(request, format!("{verb} the leaders of {}", store.title())).await?;
     Ok(())
 }

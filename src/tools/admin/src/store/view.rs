@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use braid_control::admin::EVICT_LABEL;
 use braid_control::pb::{DrainProgress, StoreState};
 use braid_proto::id::StoreId;
 use braid_proto::pb::store_stats::Full;
@@ -46,6 +47,8 @@ pub struct StoreStateView {
     /// It rejects puts. `health` has the reason.
     #[serde(skip)]
     pub is_full: bool,
+    /// Whether an administrator has evicted its leaders.
+    pub evicts_leaders: bool,
     /// Set while the store is being drained.
     pub drain: Option<DrainView>,
     /// Why regions may depend on this store that `replicas` does not count. Empty if placement knows every region.
@@ -67,7 +70,11 @@ pub struct DrainView {
 
 impl From<StoreState> for StoreStateView {
     fn from(state: StoreState) -> Self {
-        let store = state.store.unwrap_or_default();
+        let mut store = state.store.unwrap_or_default();
+        // `Gate::Since0_8`: a server of 0.7.0 lists an eviction only as this label.
+        let has_label = store.labels.get(EVICT_LABEL.0).is_some_and(|value| value == EVICT_LABEL.1);
+        let evicts_leaders = state.evicts_leaders.unwrap_or(has_label);
+        store.labels.retain(|name, _| !evicts_leaders || name != EVICT_LABEL.0);
         let stats = state.stats.unwrap_or_default();
         Self {
             id: store.id,
@@ -93,6 +100,7 @@ impl From<StoreState> for StoreStateView {
             receiving: state.receiving,
             sending: state.sending,
             is_full: stats.full() != Full::NotFull,
+            evicts_leaders,
             drain: state.drain.map(|drain| DrainView::new(drain, state.bytes)),
             unknown: state.unknown,
         }
@@ -206,6 +214,9 @@ impl StoreStateView {
         sheet.add_field("reads and writes", format_args!("{} per second", self.ops_per_second));
         sheet.add_field("written", format_args!("{} per second", size(self.written_per_second)));
         sheet.add_field("moving", format_args!("{} in, {} out", count(self.receiving.into(), "replica"), self.sending));
+        if self.evicts_leaders {
+            sheet.add_field("leaders", "evicted");
+        }
         match &self.drain {
             None => sheet.add_field("drain", "none"),
             Some(drain) => {
@@ -237,6 +248,7 @@ impl StoreStateView {
     /// The state, with what else matters about the store.
     fn with_more(&self, state: String) -> String {
         let state = if self.is_full { format!("{state}, full") } else { state };
+        let state = if self.evicts_leaders { format!("{state}, leaders evicted") } else { state };
         match &self.drain {
             None => state,
             Some(drain) if drain.is_done() => format!("{state}, drained"),
