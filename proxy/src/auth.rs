@@ -31,6 +31,7 @@ use std::time::Duration;
 use braid_auth::{Access, AuthStore, RequestedKeys, RequiredPermissions};
 use braid_common::peer_credential::CredentialTracker;
 use braid_placement_client::PlacementClient;
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::frozen_text::USERS_UNKNOWN;
@@ -377,7 +378,8 @@ impl Auth {
     /// # Errors
     /// There is no key to sign it with.
     pub fn issue(&self, name: &str, revision: u64) -> Result<String, Status> {
-        self.tokens.issue(name, revision, &self.state.read())
+        let version = self.placement.get().map_or(ClusterVersion::INITIAL, |placement| placement.cluster_version());
+        self.tokens.issue(name, revision, &self.state.read(), version)
     }
 
     /// The same while placement has no leader: only for administrators, and only for calls with [`RightsAge::Any`].

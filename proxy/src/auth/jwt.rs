@@ -1,11 +1,17 @@
-//! JSON Web Tokens, signed with keys that administrators provide: `--auth-token jwt,sign-method=...`. The claims are the same as etcd's:
-//! username, revision, exp. `docs/decisions/0030-custom-json-and-jwt.md` says why no JWT crate is used.
+//! JSON Web Tokens, signed with keys that administrators provide: `--auth-token jwt,sign-method=...`. The claims are etcd's: username,
+//! revision, exp. `docs/decisions/0030-custom-json-and-jwt.md` says why no JWT crate is used.
+//!
+//! A restored copy, a standby or an etcd may have the same key, but other passwords. So a token that braid signs names its cluster in a
+//! further claim, and its signature also covers that name a second time: a server that ignores the claim finds the signature invalid.
+//! Tokens without the claim were issued elsewhere, and have a standard signature.
 
 use std::fmt;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use braid_proto::cluster_version::{ClusterVersion, Gate};
+use braid_proto::id::ClusterId;
 use braid_tls::pem::{self, PrivateKeyDer};
 use der::asn1::{AnyRef, BitStringRef};
 use der::{Decode as _, SliceReader, TagNumber, Tagged as _};
@@ -19,6 +25,8 @@ use super::tokens::Claims;
 
 /// etcd's default for `ttl`.
 pub const TTL: Duration = Duration::from_secs(300);
+/// The claim that names the cluster which has signed a token.
+const CLUSTER_CLAIM: &str = "braid_cluster";
 /// The supported methods, for error messages.
 const METHODS: &str = "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";
 
@@ -83,32 +91,45 @@ impl Jwt {
         Ok(Self { name, method, private, public, ttl })
     }
 
-    /// Creates a token for `name`, whose password was checked at `revision`.
+    /// Creates a token that only `cluster` accepts, for `name`, whose password was checked at `revision`.
     ///
     /// # Errors
     /// There is only a public key.
-    pub fn sign(&self, name: &str, revision: u64, now_ms: u64) -> Result<String, Status> {
+    pub fn sign(
+        &self,
+        name: &str,
+        revision: u64,
+        now_ms: u64,
+        cluster: ClusterId,
+        version: ClusterVersion,
+    ) -> Result<String, Status> {
         let verify_only = || Status::unknown("auth: token signing attempted with verify-only key");
         let private = self.private.as_ref().ok_or_else(verify_only)?;
         let header = json!({ "alg": self.name, "typ": "JWT" });
         let exp = now_ms / 1_000 + self.ttl.as_secs();
-        let claims = json!({ "username": name, "revision": revision, "exp": exp });
+        let claims = json!({ "username": name, "revision": revision, "exp": exp, CLUSTER_CLAIM: cluster.to_string() });
         let part = |value: Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let text = format!("{}.{}", part(header), part(claims));
-        let signature = private.sign(text.as_bytes());
+        let signed = if version.allows(Gate::Since0_8) { bound_to(cluster, &text) } else { text.clone() };
+        let signature = private.sign(signed.as_bytes());
         let signature = signature.ok_or_else(|| Status::internal("braid: cannot sign the token"))?;
         Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// The claims of a token, if its signature is valid.
-    pub fn read(&self, token: &str, now_ms: u64) -> Option<Claims> {
+    /// The claims of a token, if its signature is valid, and no other cluster than `cluster` has signed it.
+    pub fn read(&self, token: &str, now_ms: u64, cluster: ClusterId) -> Option<Claims> {
         let (text, signature) = token.rsplit_once('.')?;
         let (header, claims) = text.split_once('.')?;
         let part = |text: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(text).ok()?).ok();
-        if part(header)?["alg"] != self.name || !self.fits(text.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?) {
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        let fits = |signed: &str| self.fits(signed.as_bytes(), &signature);
+        if part(header)?["alg"] != self.name || !(fits(&bound_to(cluster, text)) || fits(text)) {
             return None;
         }
         let claims = part(claims)?;
+        if claims.get(CLUSTER_CLAIM).is_some_and(|signer| *signer != cluster.to_string()) {
+            return None;
+        }
         let milliseconds = |name: &str, absent: u64| match &claims[name] {
             Value::Null => Some(absent),
             time => time.as_f64().map(|seconds| (seconds * 1_000.0) as u64),
@@ -156,6 +177,11 @@ impl JwtSigningKey {
             JwtSigningKey::Ed25519(key) => Some(key.sign(text).as_ref().to_vec()),
         }
     }
+}
+
+/// What `cluster` signs for a token whose first two parts are `text`.
+fn bound_to(cluster: ClusterId, text: &str) -> String {
+    format!("{text}.{cluster}")
 }
 
 fn method(name: &str) -> Option<(&'static str, SignMethod)> {

@@ -226,7 +226,7 @@ async fn auth_rejects_all_while_users_are_unknown_after_recovery() {
     // A token of the next key makes its request wait, after the users were found to be known.
     let mut renewed = auth_store.clone();
     renewed.apply(Change::TokenKey(TokenKey { id: 1, secret: "t".into(), since_ms: 2 })).expect("done");
-    let token = auth.tokens.issue("ann", auth_store.revision(), &renewed).expect("signed");
+    let token = auth.tokens.issue("ann", auth_store.revision(), &renewed, ClusterVersion::CURRENT).expect("signed");
     let mut waiting = Box::pin(caller(&auth, Some(&token), RightsAge::Checked));
     assert!(futures::poll!(&mut waiting).is_pending());
 

@@ -9,14 +9,16 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use braid_auth::AuthStore;
+use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::error::{self, EtcdStatus};
+use braid_proto::id::ClusterId;
 use braid_world::world;
 use parking_lot::RwLock;
 use ring::hmac;
@@ -77,23 +79,39 @@ struct CachedToken {
 pub struct TokenProvider {
     kind: TokenKind,
     ttl: Duration,
+    /// The cluster of this proxy. Set before placement's first response.
+    cluster: OnceLock<ClusterId>,
     /// Keyed by the whole token.
     seen: RwLock<HashMap<Box<str>, CachedToken, BuildHasherDefault<FxHasher>>>,
 }
 
 impl TokenProvider {
     pub fn new(config: &AuthConfig) -> Self {
-        Self { kind: config.tokens.clone(), ttl: config.token_ttl, seen: RwLock::default() }
+        Self { kind: config.tokens.clone(), ttl: config.token_ttl, cluster: OnceLock::new(), seen: RwLock::default() }
+    }
+
+    pub(super) fn set_cluster(&self, cluster: ClusterId) {
+        self.cluster.get_or_init(|| cluster);
+    }
+
+    fn cluster(&self) -> ClusterId {
+        self.cluster.get().copied().unwrap_or(ClusterId::INVALID)
     }
 
     /// Creates a token for `name`, whose password was checked at `revision`.
     ///
     /// # Errors
     /// There is no key to sign with.
-    pub fn issue(&self, name: &str, revision: u64, auth_store: &AuthStore) -> Result<String, Status> {
+    pub fn issue(
+        &self,
+        name: &str,
+        revision: u64,
+        auth_store: &AuthStore,
+        version: ClusterVersion,
+    ) -> Result<String, Status> {
         match &self.kind {
             TokenKind::Simple => sign("", name, revision, world::unix_ms(), auth_store),
-            TokenKind::Jwt(jwt) => jwt.sign(name, revision, world::unix_ms()),
+            TokenKind::Jwt(jwt) => jwt.sign(name, revision, world::unix_ms(), self.cluster(), version),
         }
     }
 
@@ -151,7 +169,7 @@ impl TokenProvider {
     fn read(&self, token: &str, auth_store: &AuthStore) -> Result<Claims, IdentifyError> {
         match &self.kind {
             TokenKind::Simple => read("", token, self.ttl_ms(), auth_store),
-            TokenKind::Jwt(jwt) => jwt.read(token, world::unix_ms()).ok_or(IdentifyError::Invalid),
+            TokenKind::Jwt(jwt) => jwt.read(token, world::unix_ms(), self.cluster()).ok_or(IdentifyError::Invalid),
         }
     }
 
@@ -232,11 +250,11 @@ mod tests {
     #[test]
     fn any_proxy_honours_a_token_until_its_key_is_the_last_but_one() {
         let mut auth_store = book();
-        let token = tokens().issue("ann", auth_store.revision(), &auth_store).expect("signed");
+        let token = tokens().issue("ann", auth_store.revision(), &auth_store, ClusterVersion::CURRENT).expect("signed");
         assert_eq!(tokens().check(&token, &auth_store).as_deref(), Ok("ann"));
         let before = auth_store.clone();
         auth_store.apply(key("two")).expect("done");
-        let newer = tokens().issue("ann", auth_store.revision(), &auth_store).expect("signed");
+        let newer = tokens().issue("ann", auth_store.revision(), &auth_store, ClusterVersion::CURRENT).expect("signed");
         assert_eq!(tokens().check(&newer, &before), Err(IdentifyError::NewKey));
         let (user, stranger) = (tokens(), tokens());
         assert!(user.check(&token, &auth_store).is_ok());
@@ -248,7 +266,7 @@ mod tests {
     #[test]
     fn what_was_changed_or_never_signed_is_refused() {
         let mut auth_store = book();
-        let token = tokens().issue("ann", auth_store.revision(), &auth_store).expect("signed");
+        let token = tokens().issue("ann", auth_store.revision(), &auth_store, ClusterVersion::CURRENT).expect("signed");
         for at in [0, 20, token.len() - 1] {
             let other = if &token[at..=at] == "A" { "Q" } else { "A" };
             let changed = [&token[..at], other, &token[at + 1..]].concat();

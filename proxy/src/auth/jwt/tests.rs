@@ -1,11 +1,13 @@
 //! Tests every method with a matching key, in all supported formats of keys.
 
 use base64::engine::general_purpose::STANDARD;
+use braid_proto::cluster_version::Release;
 use braid_tls::CertificateAuthority;
 
 use super::*;
 
 const NOW: u64 = 1_000_000;
+const CLUSTER: ClusterId = ClusterId(5);
 const MINUTE: Duration = Duration::from_secs(60);
 const RSA: &[u8] = include_bytes!("for_tests_only.pem");
 
@@ -39,14 +41,29 @@ fn every_method_signs_and_checks() {
             _ => RSA.to_vec(),
         };
         let jwt = Jwt::new(name, None, Some(&key), MINUTE).unwrap_or_else(|why| panic!("{name}: {why}"));
-        let token = jwt.sign("ann", 7, NOW).expect("signed");
-        assert_eq!(jwt.read(&token, NOW), claims("ann"), "{name}");
+        let token = jwt.sign("ann", 7, NOW, CLUSTER, ClusterVersion::CURRENT).expect("signed");
+        assert_eq!(jwt.read(&token, NOW, CLUSTER), claims("ann"), "{name}");
         let (text, signature) = token.rsplit_once('.').expect("three parts");
         let changed = format!("{text}.{}{}", if signature.starts_with('A') { "B" } else { "A" }, &signature[1..]);
-        assert_eq!(jwt.read(&changed, NOW), None, "{name}");
+        assert_eq!(jwt.read(&changed, NOW, CLUSTER), None, "{name}");
         let other = if name == "HS256" { "HS512" } else { "HS256" };
         let other = Jwt::new(other, None, Some(b"a secret"), MINUTE).expect("a secret");
-        assert_eq!(other.read(&token, NOW), None, "a token may not choose its method");
+        assert_eq!(other.read(&token, NOW, CLUSTER), None, "a token may not choose its method");
+    }
+}
+
+#[test]
+fn a_token_is_valid_only_at_the_cluster_that_signed_it() {
+    let jwt = Jwt::new("HS256", None, Some(b"a secret"), MINUTE).expect("a secret");
+    // etcd and the previous release know only the standard signature, and ignore the claim.
+    for (version, has_standard_signature) in
+        [(ClusterVersion::CURRENT, false), (ClusterVersion(Release::PREVIOUS), true)]
+    {
+        let token = jwt.sign("ann", 7, NOW, CLUSTER, version).expect("signed");
+        assert_eq!([CLUSTER, ClusterId(6)].map(|cluster| jwt.read(&token, NOW, cluster)), [claims("ann"), None]);
+        let (text, signature) = token.rsplit_once('.').expect("three parts");
+        let signature = URL_SAFE_NO_PAD.decode(signature).expect("base64");
+        assert_eq!(jwt.fits(text.as_bytes(), &signature), has_standard_signature, "{version}");
     }
 }
 
@@ -60,9 +77,15 @@ fn a_public_key_checks_and_does_not_sign() {
     let bits = element(3, &[&[0], &signer.public[..]].concat());
     let public = pem_of("PUBLIC KEY", &element(0x30, &[element(0x30, algorithm), bits].concat()));
     let checker = Jwt::new("ES256", Some(&public), None, MINUTE).expect("a public key");
-    let token = signer.sign("ann", 7, NOW).expect("signed");
-    assert_eq!(checker.read(&token, NOW), claims("ann"));
-    assert!(checker.sign("ann", 7, NOW).expect_err("no key").message().contains("verify-only"));
+    let token = signer.sign("ann", 7, NOW, CLUSTER, ClusterVersion::CURRENT).expect("signed");
+    assert_eq!(checker.read(&token, NOW, CLUSTER), claims("ann"));
+    assert!(
+        checker
+            .sign("ann", 7, NOW, CLUSTER, ClusterVersion::CURRENT)
+            .expect_err("no key")
+            .message()
+            .contains("verify-only")
+    );
     assert!(Jwt::new("ES256", Some(&public), Some(&old), MINUTE).is_ok());
     let stranger = pem_of("PRIVATE KEY", &ec(&sign::ECDSA_P256_SHA256_FIXED_SIGNING));
     let why = Jwt::new("ES256", Some(&public), Some(&stranger), MINUTE).expect_err("another key");
@@ -82,7 +105,7 @@ fn keys_are_read_as_people_save_them() {
     ];
     let token = |key: &[u8]| {
         let jwt = Jwt::new("RS256", None, Some(key), MINUTE).expect("a key");
-        jwt.sign("ann", 7, NOW).expect("signed")
+        jwt.sign("ann", 7, NOW, CLUSTER, ClusterVersion::CURRENT).expect("signed")
     };
     for form in forms {
         assert_eq!(token(&form), token(RSA), "{}", String::from_utf8_lossy(&form));
@@ -93,7 +116,10 @@ fn keys_are_read_as_people_save_them() {
     let (certificate, key) = (pair.certificate.as_bytes(), pair.key.as_bytes());
     let signer = Jwt::new("ES256", Some(certificate), Some(key), MINUTE).expect("they belong together");
     let checker = Jwt::new("ES256", Some(certificate), None, MINUTE).expect("a public key");
-    assert_eq!(checker.read(&signer.sign("ann", 7, NOW).expect("signed"), NOW), claims("ann"));
+    assert_eq!(
+        checker.read(&signer.sign("ann", 7, NOW, CLUSTER, ClusterVersion::CURRENT).expect("signed"), NOW, CLUSTER),
+        claims("ann")
+    );
 }
 
 #[test]
@@ -116,7 +142,7 @@ fn times_must_be_numbers() {
         let parts = [json!({ "alg": "HS256" }), json!({ "username": "ann", "revision": 7, "nbf": nbf, "exp": exp })];
         let text = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b"a secret"), text.as_bytes());
-        jwt.read(&format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)), NOW)
+        jwt.read(&format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)), NOW, CLUSTER)
     };
     assert_eq!(read(json!(1_000), json!(1_060)), claims("ann"));
     assert_eq!(read(json!(1_001), json!(1_060)), None);
