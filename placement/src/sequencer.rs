@@ -56,8 +56,10 @@ const ABOVE_MAX: i64 = i64::MAX / 2;
 pub struct RevisionMarks {
     /// The newest compacted revision; `None` if there was no compaction.
     pub compacted: Option<Revision>,
-    /// The version of users and roles. Writes that an older one has authorised get no number (rule A1).
+    /// The version of users and roles.
     pub auth_version: u64,
+    /// The version of their last change that may have taken a right away. Writes that an older one has authorised get no number (rule A1).
+    pub restricting_auth_version: u64,
 }
 
 impl RevisionMarks {
@@ -324,7 +326,7 @@ impl Sequencer {
             self.term = term;
             self.phase = SequencerPhase::Idle { leader };
             // A recovery of placement may lower it before this member leads again.
-            self.marks.auth_version = 0;
+            (self.marks.auth_version, self.marks.restricting_auth_version) = (0, 0);
         }
     }
 
@@ -480,6 +482,7 @@ impl Sequencer {
         self.marks = RevisionMarks {
             compacted: self.marks.compacted.max(marks.compacted),
             auth_version: self.marks.auth_version.max(marks.auth_version),
+            restricting_auth_version: self.marks.restricting_auth_version.max(marks.restricting_auth_version),
         };
         self.marks
     }
@@ -546,8 +549,8 @@ impl Sequencer {
             RequestNovelty::Stale(why) => return Err(Refusal::Stale(why)),
             RequestNovelty::New => {}
         }
-        if request.auth_version.is_some_and(|version| version < self.marks.auth_version) {
-            return Err(Refusal::OutdatedAuth(self.marks.auth_version));
+        if request.auth_version.is_some_and(|version| version < self.marks.restricting_auth_version) {
+            return Err(Refusal::OutdatedAuth(self.marks.restricting_auth_version));
         }
         let above = Revision(request.above);
         sabotage!(R3, let above = above.max(Revision(self.counter.0 + 1)));

@@ -229,7 +229,12 @@ impl PlacementState {
 
     /// What every answer of the sequencer contains.
     pub fn marks(&self) -> RevisionMarks {
-        RevisionMarks { auth_version: self.users().version(), ..self.marks }
+        let users = self.users();
+        RevisionMarks {
+            auth_version: users.version(),
+            restricting_auth_version: users.restricting_version(),
+            ..self.marks
+        }
     }
 
     /// The compacted revision before the last compaction; -1: there was none. `None`: it is not known.

@@ -504,7 +504,7 @@ fn answers_carry_the_marks_of_the_moment_they_were_sampled() {
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     let before = member.prepare(&request(1, 1, 0), group.now);
-    member.set_marks(RevisionMarks { compacted: Some(Revision(1)), auth_version: 3 });
+    member.set_marks(RevisionMarks { compacted: Some(Revision(1)), auth_version: 3, restricting_auth_version: 3 });
     let before = member.release(before, true);
     assert_eq!((before.compacted, before.auth_version), (0, 0));
     let after = ask(&mut member, &request(1, 2, 0));
@@ -516,9 +516,9 @@ fn a1_write_with_outdated_permissions_gets_no_number() {
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     let authorized = |seq, version| NumberRequest { auth_version: version, ..request(1, seq, 2) };
-    member.set_marks(RevisionMarks { compacted: None, auth_version: 3 });
+    member.set_marks(RevisionMarks { compacted: None, auth_version: 3, restricting_auth_version: 3 });
     assert_eq!(ask(&mut member, &authorized(1, Some(3))).base, 1);
-    member.set_marks(RevisionMarks { compacted: None, auth_version: 4 });
+    member.set_marks(RevisionMarks { compacted: None, auth_version: 4, restricting_auth_version: 4 });
     let repeated = ask(&mut member, &authorized(1, Some(3)));
     assert_eq!((repeated.refusal, repeated.base), (None, 1), "it had its numbers before the change");
     let refused = ask(&mut member, &authorized(2, Some(3)));
@@ -528,7 +528,7 @@ fn a1_write_with_outdated_permissions_gets_no_number() {
 
     // A recovery has lost versions 3 and 4.
     member.step_down(Term(group.term), String::new());
-    member.set_marks(RevisionMarks { compacted: None, auth_version: 2 });
+    member.set_marks(RevisionMarks { compacted: None, auth_version: 2, restricting_auth_version: 2 });
     group.elect(&mut member);
     assert_eq!(ask(&mut member, &authorized(5, Some(2))).refusal, None);
 }
@@ -537,9 +537,12 @@ fn a1_write_with_outdated_permissions_gets_no_number() {
 #[test]
 fn c3_the_boundary_never_goes_back() {
     let (mut group, mut member) = (Group::default(), sequencer());
-    let newest = RevisionMarks { compacted: Some(Revision(1)), auth_version: 3 };
+    let newest = RevisionMarks { compacted: Some(Revision(1)), auth_version: 3, restricting_auth_version: 3 };
     assert_eq!(member.set_marks(newest), newest);
-    assert_eq!(member.set_marks(RevisionMarks { compacted: None, auth_version: 2 }), newest);
+    assert_eq!(
+        member.set_marks(RevisionMarks { compacted: None, auth_version: 2, restricting_auth_version: 2 }),
+        newest
+    );
     group.elect(&mut member);
     let answer = ask(&mut member, &request(1, 1, 0));
     assert_eq!((answer.compacted, answer.auth_version), (1, 3));

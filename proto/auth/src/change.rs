@@ -33,6 +33,7 @@ impl AuthStore {
     /// etcd's errors. Nothing has changed then.
     pub fn apply(&mut self, change: Change) -> ChangedRows {
         let counts = !matches!(change, Change::Enable(_) | Change::TokenKey(_));
+        let harmless = if self.is_harmless(&change) { self.recent.harmless + 1 } else { 0 };
         let mut changed = match change {
             Change::Enable(_) => self.enable(),
             Change::Disable(_) => Ok(self.disable()),
@@ -54,8 +55,23 @@ impl AuthStore {
                 changed.insert(0, AuthRowKey::Settings);
             }
             self.remember(changed.clone());
+            self.recent.harmless = harmless;
         }
         Ok(changed)
+    }
+
+    /// Whether every request that is allowed now is also allowed after `change`.
+    fn is_harmless(&self, change: &Change) -> bool {
+        match change {
+            Change::Enable(_) => false,
+            _ if !self.enabled => true,
+            Change::AddUser(_) | Change::AddRole(_) | Change::GrantRole(_) => true,
+            // A permission replaces the one for the same keys, which may allow more.
+            Change::GrantPermission(AuthRoleGrantPermissionRequest { name, perm: Some(new) }) => {
+                self.roles.get(name).is_some_and(|role| !role.has(&new.key, &new.range_end))
+            }
+            _ => false,
+        }
     }
 
     fn next_revision(&self) -> u64 {

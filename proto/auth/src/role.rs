@@ -58,6 +58,11 @@ impl RoleEntry {
         true
     }
 
+    /// Whether there is a permission for exactly these keys.
+    pub fn has(&self, key: &[u8], range_end: &[u8]) -> bool {
+        self.find(key, range_end).is_ok()
+    }
+
     /// The position of the permission for these keys, or else the one at which it belongs.
     fn find(&self, key: &[u8], range_end: &[u8]) -> Result<usize, usize> {
         let all = self.permissions();

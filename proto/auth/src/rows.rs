@@ -88,7 +88,7 @@ impl AuthStore {
                 let stored: StoredAuth = decode(value.unwrap_or_default())?;
                 let StoredAuth { enabled, changes, version, tokens_since, keys } = stored;
                 (self.enabled, self.changes, self.version) = (enabled, changes, version);
-                (self.tokens_since, self.keys) = (tokens_since, keys);
+                (self.tokens_since, self.keys, self.recent.harmless) = (tokens_since, keys, 0);
             }
             AuthRowKey::Role(role) => {
                 let stored = value.map(RoleEntry::decode).transpose().map_err(|_| AuthRowError)?;

@@ -56,9 +56,14 @@ impl UserEntry {
     }
 }
 
-/// The rows touched by recent changes. Two books are equal regardless of this.
+/// What is remembered of recent changes, in memory only. Two books are equal regardless of this.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RecentAuthChanges(VecDeque<Vec<AuthRowKey>>);
+pub(crate) struct RecentAuthChanges {
+    /// The rows that each change has touched.
+    rows: VecDeque<Vec<AuthRowKey>>,
+    /// How many of the last changes have taken no right away. It may be too low, but never too high.
+    pub(crate) harmless: u64,
+}
 
 impl PartialEq for RecentAuthChanges {
     fn eq(&self, _: &Self) -> bool {
@@ -97,6 +102,11 @@ impl AuthStore {
     /// Increases with every change, including those that etcd does not count.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// The version of the last change that may have taken a right away. What this version or a later one has allowed is still allowed.
+    pub fn restricting_version(&self) -> u64 {
+        self.version - self.recent.harmless
     }
 
     /// The keys that sign tokens, the newest last.
@@ -186,17 +196,17 @@ impl AuthStore {
     /// The rows that have changed since `version`; `None` if that is too long ago, or never existed.
     pub fn changed_since(&self, version: u64) -> Option<BTreeSet<&AuthRowKey>> {
         let behind = usize::try_from(self.version.checked_sub(version)?).ok()?;
-        let begin = self.recent.0.len().checked_sub(behind)?;
-        Some(self.recent.0.range(begin..).flatten().collect())
+        let begin = self.recent.rows.len().checked_sub(behind)?;
+        Some(self.recent.rows.range(begin..).flatten().collect())
     }
 
-    /// Records a change that touched `rows`.
+    /// Records a change that touched `rows`, and that may have taken a right away.
     pub(crate) fn remember(&mut self, rows: Vec<AuthRowKey>) {
-        self.version += 1;
-        if self.recent.0.len() >= RECENT_MAX {
-            self.recent.0.pop_front();
+        (self.version, self.recent.harmless) = (self.version + 1, 0);
+        if self.recent.rows.len() >= RECENT_MAX {
+            self.recent.rows.pop_front();
         }
-        self.recent.0.push_back(rows);
+        self.recent.rows.push_back(rows);
     }
 
     /// Replaces a user; `None` deletes it.

@@ -241,6 +241,38 @@ fn a_change_among_ten_thousand_users_touches_only_whom_it_concerns() {
 }
 
 #[test]
+fn only_a_change_that_can_take_a_right_away_raises_the_restricting_version() {
+    let allowed = |auth_store: &AuthStore| {
+        let questions = NAMES.into_iter().flat_map(|name| landmarks().into_iter().map(move |key| (name, key)));
+        let answers = questions.flat_map(|(name, key)| {
+            let may =
+                [Access::Read, Access::Write].map(|access| auth_store.is_permitted(name, access, key.as_bytes(), b""));
+            [
+                may[0],
+                may[1],
+                auth_store.is_token_valid(name, auth_store.revision()),
+                auth_store.require_admin(name).is_ok(),
+            ]
+        });
+        answers.map(|may| may || !auth_store.is_enabled()).collect::<Vec<_>>()
+    };
+    let (mut random, mut auth_store, mut harmless) = (TestRng::new(1), AuthStore::default(), 0);
+    for _ in 0..5_000 {
+        let (before, change) = (auth_store.clone(), some_change(&mut random));
+        _ = auth_store.apply(change.clone());
+        if auth_store.version() > before.version() && auth_store.restricting_version() == before.restricting_version() {
+            harmless += u32::from(auth_store.is_enabled());
+            assert!(allowed(&before).into_iter().zip(allowed(&auth_store)).all(|(was, is)| is || !was), "{change:?}");
+        } else if auth_store.version() > before.version() {
+            assert!(auth_store.is_enabled() || before.is_enabled(), "nobody needs rights: {change:?}");
+            assert!(!matches!(change, Change::AddUser(_) | Change::AddRole(_) | Change::GrantRole(_)), "{change:?}");
+            assert_eq!(auth_store.restricting_version(), auth_store.version());
+        }
+    }
+    assert!(harmless > 20, "only {harmless} harmless changes while authentication was enabled");
+}
+
+#[test]
 fn tokens_end_with_the_password_the_user_and_authentication() {
     let mut auth_store = AuthStore::default();
     auth_store.apply(user("ann")).expect("done");

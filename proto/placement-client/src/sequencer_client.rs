@@ -21,7 +21,7 @@ use std::time::Duration;
 use braid_common::pool::{PeerChannel, explain};
 use braid_proto::election_timing;
 use braid_proto::pb::sequencer_client::SequencerClient;
-use braid_proto::pb::{NumberRequest, NumberResponse, number_response::Refusal};
+use braid_proto::pb::{NumberRequest, NumberResponse, number_response, number_response::Refusal};
 use braid_proto::service::InProcessSequencer;
 use braid_world::backoff::Backoff;
 use futures::FutureExt as _;
@@ -84,6 +84,8 @@ pub struct RevisionClient {
     compacted: AtomicI64,
     /// See [`Self::auth_version`].
     auth_version: AtomicU64,
+    /// The version in the sequencer's last refusal of outdated permissions.
+    refused_below_auth_version: AtomicU64,
     /// Wakes the task when it has to drive.
     work: Notify,
     stop: watch::Sender<bool>,
@@ -150,6 +152,7 @@ impl RevisionClient {
             seen_revision: AtomicI64::new(0),
             compacted: AtomicI64::new(0),
             auth_version: AtomicU64::new(0),
+            refused_below_auth_version: AtomicU64::new(0),
             work: Notify::new(),
             stop: watch::Sender::new(false),
             config,
@@ -270,6 +273,12 @@ impl RevisionClient {
         self.auth_version.load(Ordering::Acquire)
     }
 
+    /// Writes that an older version of users and roles has authorised are known to get no number. Changes that take no right away do not
+    /// raise this version.
+    pub fn writable_auth_version(&self) -> u64 {
+        self.refused_below_auth_version.load(Ordering::Acquire).min(self.auth_version())
+    }
+
     /// Records a version of users and roles that another process knows.
     pub fn observe_auth_version(&self, version: u64) {
         if version > self.auth_version() {
@@ -370,6 +379,11 @@ impl RevisionClient {
             let answered = state.core.on_response(answer);
             if matches!(answered, ResponseOutcome::Assigned(_) | ResponseOutcome::OutdatedAuth(_)) {
                 self.take_auth_version(state.auth_version_before, answer.auth_version);
+            }
+            if let (ResponseOutcome::OutdatedAuth(_), Some(number_response::Refusal::OutdatedAuth(version))) =
+                (&answered, &answer.refusal)
+            {
+                self.refused_below_auth_version.store(*version, Ordering::Release);
             }
             if matches!(answered, ResponseOutcome::Assigned(_)) {
                 state.response_count += 1;

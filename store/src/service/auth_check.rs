@@ -2,9 +2,8 @@
 //!
 //! | Request | Checked |
 //! |---|---|
-//! | all below | on arrival, against the newest version that this process has heard of |
-//! | a write | by the sequencer, before it assigns a number (`region::effects`); the caller's next attempt then fails on arrival |
-//! | a read, or a follower's question for its reads | again before it is answered, when this process has heard the version in the read's bound |
+//! | a write | by the sequencer, before it assigns a number (`region::effects`), against the last change that may have taken a right away; after a refusal also on arrival |
+//! | a read, or a follower's question for its reads | on arrival, against the newest version that this process has heard of; and again before it is answered, when this process has heard the version in the read's bound |
 //! | a keep-alive | only on arrival, because it needs no revision; its proxy takes a bound if authentication is enabled |
 //!
 //! The other steps of a transaction or a revocation are never rejected, because they may follow its commit point.
@@ -38,6 +37,10 @@ pub fn serve(
         Op::Put(_) | Op::DeleteRange(_) | Op::Decide(_) | Op::GrantLease(_) | Op::KeepLease(_) => false,
         _ => return serve(request),
     };
+    let needs_number = !is_read && !matches!(op, Op::KeepLease(_));
+    if needs_number && version >= sequencer.writable_auth_version() {
+        return serve(request);
+    }
     if let Some(rejection) = rejection(sequencer, version) {
         return ready(rejection);
     }
@@ -109,6 +112,16 @@ mod tests {
         assert_eq!(read.kvs[0].value, "old");
         let Answer::Put(written) = call(&store, put("new"), 2).await else { panic!("the permissions are current") };
         assert_eq!(written.header.expect("a header").revision, read.kvs[0].mod_revision + 1, "there is no hole");
+        store.close().await;
+    }
+
+    #[tokio::test]
+    async fn write_passes_although_another_proxy_has_a_version_that_the_sequencer_does_not_require() {
+        let store = TestStore::open(1);
+        let put = Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        until("a put passes", async || matches!(call(&store, put.clone(), 0).await, Answer::Put(_))).await;
+        store.context.sequencer.observe_auth_version(1);
+        assert!(matches!(call(&store, put, 0).await, Answer::Put(_)));
         store.close().await;
     }
 

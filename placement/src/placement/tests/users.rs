@@ -7,7 +7,7 @@ use braid_control::pb::{
     ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ProxyListed, UserChange,
 };
 use braid_proto::etcd::etcdserverpb::{
-    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
 use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::{NumberRequest, ProxyHeartbeatRequest, ProxyMember};
@@ -112,15 +112,25 @@ async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_e
 async fn sequencer_has_a_change_when_it_is_answered() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await;
-    for (done, version) in [user("root"), role("one")].into_iter().zip(1..) {
+    let grant = Change::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() });
+    let delete = Change::DeleteRole(AuthRoleDeleteRequest { role: "one".into() });
+    let changes = [
+        (user("root"), false),
+        (grant, false),
+        (Change::Enable(AuthEnableRequest {}), true),
+        (role("one"), false),
+        (delete, true),
+    ];
+    for ((done, takes_a_right), seq) in changes.into_iter().zip(1..) {
         assert_eq!(change(leader, done).await.expect("answered").error, None);
-        let request = NumberRequest { cluster_id: CLUSTER.0, client_id: 9, seq: version, ..Default::default() };
+        let version = leader.context.replica.read(|state| state.users().version());
+        let request = NumberRequest { cluster_id: CLUSTER.0, client_id: 9, seq, ..Default::default() };
         let outdated = NumberRequest { auth_version: Some(version - 1), incarnation: 1, ..request };
         let refusal = eventually("the sequencer serves", async || {
             let refusal = leader.context.sequencer.assign_revisions(&outdated).await.refusal;
             (!matches!(refusal, Some(Refusal::Busy(_)))).then_some(refusal)
         });
-        assert_eq!(refusal.await, Some(Refusal::OutdatedAuth(version)));
+        assert_eq!(refusal.await, takes_a_right.then_some(Refusal::OutdatedAuth(version)), "change {seq}");
     }
     group.stop_all().await;
 }
