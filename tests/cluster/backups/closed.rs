@@ -96,7 +96,7 @@ async fn restore_rejects_clients_and_opens_only_with_its_keys_and_users() {
     placement_of(&cluster).change_users(foreign, Instant::now() + WAIT_TIMEOUT).await.expect("it is taken");
 
     let finish = |keys| {
-        let end = Some(RestoreEnd { revision: 100, compacted: 100, bump: 0 });
+        let end = Some(RestoreEnd { revision: 100, compacted: 100, ..Default::default() });
         let part = Some(RestorePart { users: role("app"), end, ..RestorePart::default() });
         let progress = Some(RestoreProgress { revision: 5, keys: Some(keys), ..RestoreProgress::default() });
         futures::stream::iter([FinishRestoreRequest { source: source.clone(), part, progress, ..Default::default() }])
@@ -184,8 +184,10 @@ async fn standby_is_promoted_from_what_it_has_stored_after_a_restart() {
     let checkpoint = restore.get_restore(GetRestoreRequest {}).await.expect("it is known").into_inner().checkpoint;
     assert_eq!(checkpoint.and_then(|it| it.metadata).map(|it| it.content), Some(None), "users are not shown");
     let finish = |digest: &'static str| {
-        let part =
-            Some(RestorePart { end: Some(RestoreEnd { revision: 6, compacted: 6, bump: 1 }), ..Default::default() });
+        let part = Some(RestorePart {
+            end: Some(RestoreEnd { revision: 6, compacted: 6, bump: 1, keep_leases: false }),
+            ..Default::default()
+        });
         let (source, progress, stored_metadata) = (SOURCE.to_owned(), progress.clone(), Some(digest.into()));
         futures::stream::iter([FinishRestoreRequest { source, part, progress, stored_metadata, ..Default::default() }])
     };

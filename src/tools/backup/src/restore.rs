@@ -151,7 +151,7 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
 
 /// Prints the result: what was loaded, from which kind of source, and its revision.
 fn say_restored((loaded, source, revision): (String, &str, i64), ending: &Ending, done: &RestoreDone) {
-    let RestoreEnd { revision: asked, compacted, bump } = ending.end;
+    let RestoreEnd { revision: asked, compacted, bump, .. } = ending.end;
     let is_compacted = compacted == if bump > 0 { asked } else { done.revision };
     let kept = if is_compacted { ", and earlier history is compacted" } else { "" };
     let users = ending.users.users.iter().filter(|user| matches!(user.change, Some(Change::AddUser(_)))).count();
@@ -174,7 +174,12 @@ fn end(args: &RestoreArgs, summary: &EtcdSnapshotSummary, revision: i64) -> Resu
     }
     let compacted = if mark { revision } else { summary.compacted_when_restored() };
     // A cluster cannot be compacted above its newest revision.
-    Ok(RestoreEnd { revision: revision.max(compacted), compacted, bump: args.full_bump().cast_signed() })
+    Ok(RestoreEnd {
+        revision: revision.max(compacted),
+        compacted,
+        bump: args.full_bump().cast_signed(),
+        keep_leases: args.keep_leases,
+    })
 }
 
 fn marks_compacted(args: &RestoreArgs) -> bool {

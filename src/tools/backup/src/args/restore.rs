@@ -90,6 +90,11 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..), conflicts_with_all = ["keys", "branch"])]
     pub accept_loss: Option<i64>,
 
+    /// Let clients renew the restored leases, for a planned switch or a copy. Without it the leases end, and their keys stay for one TTL, because
+    /// a client may have taken or released a lock after the backup
+    #[arg(long, conflicts_with_all = ["follow", "keys"])]
+    pub keep_leases: bool,
+
     /// With --follow: addresses that serve /metrics
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
     pub listen_metrics_urls: Vec<Url>,

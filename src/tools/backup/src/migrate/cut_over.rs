@@ -247,7 +247,12 @@ async fn save_ending(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> 
     let version = users::version(&sides.old).await.context(OLD)?;
     ensure!(version == state.saved_users, "users or roles have changed in the meantime: run it again");
     // The compacted revision can be the next one, which the fenced old side does not assign any more.
-    let end = Some(RestoreEnd { revision: state.revision.max(state.compacted), compacted: state.compacted, bump: 0 });
+    let end = Some(RestoreEnd {
+        revision: state.revision.max(state.compacted),
+        compacted: state.compacted,
+        bump: 0,
+        keep_leases: true,
+    });
     let ending = RestorePart { leases, end, ..state_dir.load(users::SAVED)? };
     state_dir.save(ENDING, &ending)?;
     let mut lock = EtcdLock::new(state.id, &ending.users);

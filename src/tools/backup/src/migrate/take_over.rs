@@ -99,7 +99,7 @@ async fn save_ending(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> 
         warn("users or roles may have changed after they were saved: check them on the new cluster");
     }
     let revision = loaded.max(progress.sent) + SKIPPED;
-    let end = Some(RestoreEnd { revision, compacted: revision, bump: SKIPPED });
+    let end = Some(RestoreEnd { revision, compacted: revision, bump: SKIPPED, keep_leases: false });
     state_dir.save(ENDING, &RestorePart { end, ..ending })?;
     state_dir.set_state(MoveState { revision: loaded, has_substitute_root, stage: MigrationStage::Granting, ..state })
 }

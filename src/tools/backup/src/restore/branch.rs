@@ -20,6 +20,7 @@ pub async fn run(program: &dyn ProgramHooks, mut args: RestoreArgs, source: Arc<
     let dir = tempfile::tempdir()?;
     // No client has seen revisions of this cluster before, so it can keep those of the backup.
     args.bump_revision = Some(0);
+    args.keep_leases = true;
     args.connection.endpoints = vec![EndpointArg::Url(url.clone())];
     let filled = async {
         // It listens before it is ready, and answers once it is.

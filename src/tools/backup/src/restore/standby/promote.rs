@@ -135,7 +135,12 @@ impl Promotion<'_> {
         }
         let (bump, revision) = (self.args.full_bump(), done.revision);
         let bumped = bumped(highest.max(revision), bump)?;
-        let end = RestoreEnd { revision: bumped, compacted: bumped, bump: bump.cast_signed() };
+        let end = RestoreEnd {
+            revision: bumped,
+            compacted: bumped,
+            bump: bump.cast_signed(),
+            keep_leases: self.args.keep_leases,
+        };
         let (ending, time) = match &others {
             Some((others, time)) => {
                 self.target.use_secret(&others.standby_secret);
