@@ -8,7 +8,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_auth::{AuthStore, ROOT};
-use braid_control::admin::{DIAGNOSIS_LOGIN, TOOK_EFFECT};
+use braid_control::admin::DIAGNOSIS_LOGIN;
 use braid_control::pb::user_change::Change;
 use braid_control::pb::{ChangeUsersRequest, UserChange};
 use braid_placement_client::ClientError;
@@ -23,7 +23,6 @@ use braid_store_client::read_revision;
 use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
-use crate::audit;
 use crate::auth::{Caller, LOG_TARGET, RightsAge};
 use crate::context::ProxyContext;
 use crate::control_calls::ControlCalls as _;
@@ -53,7 +52,7 @@ impl AuthService {
         lengths.map_err(|why| Status::invalid_argument(format!("braid: {why}")))?;
         let answer = self.context.placement.change_users(request, timeouts.deadline).await;
         let answer = answer.map_err(|error| match error {
-            ClientError::Refused(status) if status.code() == Code::FailedPrecondition => precondition_error(status),
+            ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
             error => {
                 tracing::debug!(target: LOG_TARGET, %error, "cannot change users and roles");
                 read_revision::unconfirmed(&error, timeouts).into()
@@ -89,15 +88,6 @@ impl AuthService {
         }
         Ok(timeouts)
     }
-}
-
-/// The client's error for placement's FAILED_PRECONDITION. Clients take that code to mean that nothing has changed.
-fn precondition_error(status: Status) -> Status {
-    if !status.metadata().contains_key(TOOK_EFFECT) {
-        return status;
-    }
-    audit::with(|record| record.display("confirmed", false).end(None));
-    Status::with_metadata(Code::Unknown, status.message(), status.metadata().clone())
 }
 
 /// Fails if `change` would store more than the limits allow. What is stored already can still be used and removed.
@@ -241,21 +231,5 @@ impl EtcdAuth for AuthService {
         self.context.may_read(Some(timeouts)).await?;
         let roles = self.read_auth_store(timeouts, AuthStore::role_names).await?;
         Ok(Response::new(AuthRoleListResponse { header: self.header().await, roles }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tonic::metadata::MetadataValue;
-
-    use super::*;
-
-    #[test]
-    fn a_change_that_took_effect_is_not_reported_as_rejected() {
-        let mut status = Status::failed_precondition("why");
-        assert_eq!(precondition_error(status.clone()).code(), Code::FailedPrecondition);
-        status.metadata_mut().insert(TOOK_EFFECT, MetadataValue::from_static("true"));
-        let error = precondition_error(status);
-        assert_eq!((error.code(), error.message()), (Code::Unknown, "why"));
     }
 }

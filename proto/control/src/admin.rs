@@ -8,9 +8,6 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admi
 /// token is valid for nothing else.
 pub const DIAGNOSIS_LOGIN: &str = "braid-diagnosis";
 
-/// Metadata key of an error about a change of users that has taken effect nevertheless.
-pub const TOOK_EFFECT: &str = "braid-took-effect";
-
 /// Metadata key of a watch stream whose watches may start below the compacted revision, as far as stores still hold that history. It needs
 /// the role root.
 pub const HELD_HISTORY: &str = "braid-held-history";
