@@ -18,7 +18,7 @@
 # make install-test  installs the last commit by `cargo install --git`, starts it, puts a key and gets it
 # make book     builds the manual as a site with search: target/book
 # make reference  generates the pages of commands, flags, settings, metrics, findings and the admin API in docs/reference
-# make record-release  writes data directories of BRAID=PATH, and its documented commands, flags and metrics, to tests/released
+# make record-release  writes data directories of BRAID=PATH, also upgraded from RELEASED=PATH, and its documented commands, flags and metrics, to tests/released
 #
 # All first install what they need and a Debian machine with cargo, gcc and make lacks (as root), or print the command that
 # does; `make setup` does nothing else. RocksDB is built once and kept in $(BRAID_CACHE).
@@ -87,7 +87,7 @@ install-test: setup-build
 
 record-release: setup
 	$(if $(BRAID),,$(error set BRAID to the program of the release))
-	python3 -B tests/released/record.py $(BRAID)
+	python3 -B tests/released/record.py $(BRAID) $(RELEASED)
 
 book:
 	@.ci/book.sh $(TARGET_DIR)/book

@@ -1,13 +1,18 @@
 #!/usr/bin/env python3
-"""Records what a release has stored and documented, in tests/released/VERSION. Usage: record.py BRAID
+"""Records what a release has stored and documented, in tests/released/VERSION. Usage: record.py BRAID [PREVIOUS]
 
-directories.tar.xz  the data directories of up to three stopped clusters, with as much state as the release has, and their backups
-checks.json         for each of these clusters, commands and their expected results; tests/cluster/upgrade/fixtures.rs runs them
-names.txt           the documented commands, flags and metrics; src/args/tests/released.rs looks for them
+A fixture is an archive with the data directories of stopped clusters, and a JSON file with commands and their expected results for each
+cluster. tests/cluster/upgrade/fixtures.rs runs them. A fixture that exists is kept.
+
+directories.tar.xz, checks.json    clusters with as much state as the release has, and their backups
+separate.tar.xz, separate.json     three servers, a separate store and users; one member lags
+upgrading.tar.xz, upgrading.json   the same, upgraded from the release PREVIOUS, before and during the rise of the cluster version
+names.txt                          the documented commands, flags and metrics; src/args/tests/released.rs looks for them
 """
 
 import json
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,11 +20,12 @@ import tarfile
 import tempfile
 import textwrap
 import time
-from collections.abc import Iterator
+import urllib.request
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from servers import Cluster, Failed, Program, eventually, free_url, require
+from servers import Cluster, Failed, Program, eventually, require
 
 HERE = Path(__file__).resolve().parent
 ALL_KEYS = ("get", "", "--from-key")
@@ -28,6 +34,7 @@ LEASE_TTL_SECONDS = 3_000_000_000
 HOLD_TTL = "36500d"
 SETTINGS = {"split-keys": "1234567", "operators-max": "17", "leader-tolerance": "0.25"}
 LAST_VALUE = "the last value"
+SEPARATE_CLUSTERS = ["separate", "held", "rising"]
 
 Check = dict[str, Any]
 
@@ -67,18 +74,9 @@ def write_keys(cluster: Cluster, label: str, lease: str) -> int:
 
 
 def add_users(cluster: Cluster) -> None:
-    for command in (
-        "role add root",
-        "user add root:secret",
-        "user grant-role root root",
-        "role add shop",
-        "role grant-permission shop --prefix readwrite /shop/",
-        "user add ann:annie",
-        "user grant-role ann shop",
-        "auth enable",
-    ):
+    for command in ("role add shop", "role grant-permission shop --prefix readwrite /shop/", "user add ann:annie", "user grant-role ann shop"):
         cluster.run("etcdctl", *command.split())
-    cluster.user = ["--user=root:secret"]
+    cluster.add_root()
 
 
 def user_checks(cluster: Cluster) -> list[Check]:
@@ -117,7 +115,7 @@ def configure(cluster: Cluster) -> list[Check]:
     stores[0]["labels"], stores[1]["weight"] = {"disk": "ssd"}, 2.0
     if program.has("admin store evict-leaders"):
         cluster.change("store", "evict-leaders", ids["n3"], "--wait")
-        stores[2] |= pick(cluster.admin("store", "show", ids["n3"])["store"], "labels") | {"leaders": 0}
+        stores[2] |= pick(cluster.admin("store", "show", ids["n3"])["store"], "labels", "evicts_leaders") | {"leaders": 0}
     regions = [{"id": region["id"], "start": pick(region["start"], "internal_hex")} for region in cluster.admin("region", "list")["regions"]]
     checks = [
         admin_check(cluster, pick(cluster.admin("status"), "cluster_id"), "status"),
@@ -236,17 +234,110 @@ def record_grown(program: Program, directory: Path) -> dict[str, Any]:
         cluster.start_all()
         stores = ("disk2", "disk3")
         for store in stores:
-            flags = ("--name", store, "--data-dir", store, "--listen-peer-urls", free_url(), "--quota-backend-bytes", str(1 << 30))
-            cluster.spawn(store, program, "store", *flags, "--placement-endpoints", cluster.peer_urls["n1"])
+            cluster.start_store(store)
         eventually("three replicas", lambda: all(len(region["peers"]) == 3 for region in cluster.admin("region", "list")["regions"]))
         cluster.change("scheduler", "set", "replicas=1", "--yes")
         for store in stores:
             cluster.change("store", "drain", store, "--wait")
             cluster.stop(store)
             cluster.change("store", "remove", store, "--yes")
+            shutil.rmtree(directory / cluster.name / store)
         cluster.stop("n1")
     settings = [{"name": "replicas", "value": "1", "default": "3"}]
     return {"members": cluster.peer_urls, "checks": [admin_check(cluster, {"settings": settings}, "scheduler", "settings")], "finally": []}
+
+
+def record_recovered(program: Program, directory: Path) -> dict[str, Any]:
+    """The survivor of three servers, with the state that is rare or would be in the way of the primary's checks."""
+    with Cluster(program, directory, "recovered", 3, "--replicas=3") as cluster:
+        cluster.start_all()
+        eventually("the first write", lambda: cluster.etcdctl("put", "a", "1"))
+        eventually("the write on n1", lambda: cluster.admin("region", "check")["same"])
+        for server in ("n3", "n2", "n1"):
+            cluster.kill(server)
+        cluster.flags += ("--force-new-cluster",)
+        cluster.start("n1")
+        for server in ("n2", "n3"):
+            del cluster.peer_urls[server], cluster.client_urls[server]
+            shutil.rmtree(directory / cluster.name / server)
+        cluster.change("recover", "--lost=n2,n3", "--yes")
+        eventually("a write after the recovery", lambda: cluster.etcdctl("put", "b", "2"))
+        # Both halves of the second split are empty, so placement notes that they must not be merged.
+        for key in ("p", "q"):
+            cluster.change("region", "split", f"--key={key}")
+        cluster.change("scheduler", "set", "history-cursors=/cursors/")
+        cluster.change("upgrade", "hold")
+        eventually("a learner", lambda: cluster.etcdctl("member", "add", "n4", "--learner", f"--peer-urls={cluster.free_url()}"))
+        member = cluster.etcdctl("get", "a")["header"]["member_id"]
+        alarm = {"action": "ACTIVATE", "memberID": str(member), "alarm": "NOSPACE"}
+        urllib.request.urlopen(f"{cluster.client_urls['n1']}/v3/maintenance/alarm", json.dumps(alarm).encode(), timeout=10).close()
+        stores = [pick(store, "name", "id", "state") for store in cluster.admin("store", "list", "--all")["stores"]]
+        regions = [pick(region, "id") for region in cluster.admin("region", "list")["regions"]]
+        checks = [
+            etcdctl_check(cluster, ("kvs", "count"), *ALL_KEYS),
+            {"run": ["etcdctl", "get", "a", "--rev=2"], "fails": "has been compacted"},
+            {"run": ["etcdctl", "alarm", "list"], "prints": "NOSPACE"},
+            {"run": ["etcdctl", "member", "list"], "prints": "unstarted"},
+            admin_check(cluster, {"stores": stores}, "store", "list", "--all"),
+            admin_check(cluster, {"regions": regions}, "region", "list"),
+            admin_check(cluster, {"settings": [{"name": "history-cursors", "value": "/cursors/"}]}, "scheduler", "settings"),
+        ]
+        cluster.stop("n1")
+    finally_run = [{"run": ["etcdctl", "alarm", "disarm"], "prints": "NOSPACE"}, {"run": ["etcdctl", "put", "c", "3"], "prints": "OK"}]
+    return {"members": cluster.peer_urls, "checks": checks, "finally": finally_run}
+
+
+def record_separate(program: Program, directory: Path, name: str, previous: Program | None = None) -> dict[str, Any]:
+    """Three servers and a separate store, with users. The cluster is killed while the member n2 lacks the last entries of placement's log.
+
+    With `previous`, that release creates the cluster. The cluster "rising" is killed during the rise of its version.
+    """
+    with Cluster(previous or program, directory, name, 3, "--initial-split-keys=c,n", "--bcrypt-cost=4") as cluster:
+        # The cluster is opened at these addresses again, because a store gets the peer credential only at its recorded one.
+        host = f"127.98.{version_numbers(program.version)[1]}.{SEPARATE_CLUSTERS.index(name) + 1}"
+        cluster.peer_urls = {f"n{number}": f"http://{host}:338{number}" for number in (1, 2, 3)}
+        cluster.store_urls = {"s4": f"http://{host}:3384"}
+        cluster.start_all()
+        eventually("the first write", lambda: cluster.etcdctl("put", "first", "1"))
+        cluster.start_store("s4")
+        eventually("a replica on s4", lambda: any(it["name"] == "s4" and it["replicas"] for it in cluster.admin("store", "list")["stores"]))
+        add_users(cluster)
+        lease = f"{cluster.etcdctl('lease', 'grant', str(LEASE_TTL_SECONDS))['ID']:x}"
+        write_keys(cluster, "one", lease)
+        if previous:
+            for process in list(cluster.processes):
+                cluster.stop(process)
+            cluster.program = program
+            cluster.start_store("s4")
+            cluster.start_all()
+            cluster.change("upgrade", "hold")
+        if name != "rising":
+            eventually("the moves to end", lambda: not cluster.admin("operator", "list")["operators"])
+            cluster.stop("n2")
+        eventually("every region to serve", lambda: cluster.etcdctl(*ALL_KEYS))
+        checks = configure(cluster)
+        write_keys(cluster, "two", lease)
+        checks += [etcdctl_check(cluster, ("kvs", "count"), *ALL_KEYS), etcdctl_check(cluster, ("granted-ttl",), "lease", "timetolive", lease)]
+        checks += user_checks(cluster)
+        if program.has("admin quota"):
+            cluster.run("braid", "backup", "create", *cluster.user, f"--next-within={HOLD_TTL}", f"{name}-backups")
+            checks.append(admin_check(cluster, {"notices": [{"kind": "history_held"}]}, "health"))
+        # The rise waits for the store, which cannot replace its identity while a directory has the temporary name.
+        obstacle = directory / name / "s4/identity.toml.tmp"
+        if name == "rising":
+            obstacle.mkdir()
+            cluster.spawn("finalize", program, "admin", *cluster.user, "upgrade", "finalize", "--yes")
+            eventually("the rise", lambda: is_rising(cluster))
+    if name == "rising":
+        obstacle.rmdir()
+    finally_run = [{"run": ["etcdctl", *cluster.user, "lease", "revoke", lease], "prints": "revoked"}]
+    return {"members": cluster.peer_urls, "stores": cluster.store_urls, "checks": checks, "finally": finally_run}
+
+
+def is_rising(cluster: Cluster) -> bool:
+    """Whether the rise has begun, and waits only for the store s4."""
+    status = cluster.admin("upgrade", "status")
+    return status["state"] == "finalizing" and [process["name"] for process in status["processes"] if process["obstacle"]] == ["s4"]
 
 
 def write_archive(directory: Path, names: list[str], archive: Path) -> None:
@@ -299,31 +390,52 @@ def format_checks(clusters: dict[str, Any]) -> str:
     return re.sub(r"\n {4,}|\n {3}(?=})", "", json.dumps(clusters, indent=1)) + "\n"
 
 
-def main(path: str) -> None:
-    program = Program(path)
+def record_all_state(program: Program, directory: Path) -> dict[str, Any]:
+    primary, restored = record_primary(program, directory)
+    clusters = {"primary": primary}
+    if program.has("restore", "--follow"):
+        clusters["standby"] = record_standby(program, directory, restored)
+    # Before 0.5.0, a restore was one call, which could not be resumed.
+    if version_numbers(program.version) >= [0, 5]:
+        clusters["restoring"] = record_unfinished_restore(program, directory, restored)
+    if version_numbers(program.version) >= [0, 7]:
+        clusters["grown"] = record_grown(program, directory)
+        clusters["recovered"] = record_recovered(program, directory)
+    return clusters
+
+
+def write_fixture(program: Program, archive: str, checks: str, record: Callable[[Path], dict[str, Any]]) -> bool:
+    """Records the clusters of a fixture, unless it exists. Returns whether it is new."""
+    release = HERE / program.version
+    if (release / checks).exists():
+        return False
     with tempfile.TemporaryDirectory(prefix="braid-record-") as temporary:
         directory = Path(temporary).resolve()
-        primary, restored = record_primary(program, directory)
-        clusters = {"primary": primary}
-        if program.has("restore", "--follow"):
-            clusters["standby"] = record_standby(program, directory, restored)
-        # Before 0.5.0, a restore was one call, which could not be resumed.
-        if version_numbers(program.version) >= [0, 5]:
-            clusters["restoring"] = record_unfinished_restore(program, directory, restored)
-        if version_numbers(program.version) >= [0, 7]:
-            clusters["grown"] = record_grown(program, directory)
-        release = HERE / program.version
+        clusters = record(directory)
         release.mkdir(exist_ok=True)
-        write_archive(directory, [*clusters, "backups"], release / "directories.tar.xz")
-        (release / "checks.json").write_text(format_checks(clusters))
-    write_names(program)
-    print(f"recorded braid {program.version} in tests/released/{program.version}: {', '.join(clusters)}")
+        write_archive(directory, [*clusters, "backups"], release / archive)
+    (release / checks).write_text(format_checks(clusters))
+    print(f"recorded tests/released/{program.version}/{archive}: {', '.join(clusters)}")
+    return True
+
+
+def main(program: Program, previous: Program | None = None) -> None:
+    if write_fixture(program, "directories.tar.xz", "checks.json", lambda directory: record_all_state(program, directory)):
+        write_names(program)
+    write_fixture(program, "separate.tar.xz", "separate.json", lambda directory: {"separate": record_separate(program, directory, "separate")})
+    if previous:
+        write_fixture(
+            program,
+            "upgrading.tar.xz",
+            "upgrading.json",
+            lambda directory: {name: record_separate(program, directory, name, previous) for name in ("held", "rising")},
+        )
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
+    if len(sys.argv) not in (2, 3):
         sys.exit(__doc__)
     try:
-        main(sys.argv[1])
+        main(*map(Program, sys.argv[1:]))
     except Failed as failure:
         sys.exit(f"record: {failure}")

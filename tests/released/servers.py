@@ -4,6 +4,7 @@ import json
 import os
 import re
 import socket
+import ssl
 import subprocess
 import time
 from collections.abc import Callable
@@ -43,13 +44,13 @@ def eventually(what: str, attempt: Callable[[], T]) -> T:
     raise Failed(f"waited {WAIT_SECONDS} s for {what}{reason}")
 
 
-def free_url() -> str:
+def free_url(scheme: str = "http") -> str:
     while True:
         with socket.create_server((HOST, 0)) as listener:
             port = listener.getsockname()[1]
         if port not in ports_given:
             ports_given.add(port)
-            return f"http://{HOST}:{port}"
+            return f"{scheme}://{HOST}:{port}"
 
 
 class Program:
@@ -71,17 +72,21 @@ class Program:
 
 
 class Cluster:
-    """Servers n1, n2 and so on, with their data in DIRECTORY/NAME. Leaving the `with` block kills all its processes.
+    """Servers n1, n2 and so on, and separate stores and proxies, with their data in DIRECTORY/NAME. Leaving the `with` block kills all its processes.
 
     Every process runs in DIRECTORY and gets relative paths, so that nothing stores a path of this machine.
     """
 
-    def __init__(self, program: Program, directory: Path, name: str, size: int, *flags: str) -> None:
+    def __init__(self, program: Program, directory: Path, name: str, size: int, *flags: str, has_tls: bool = False) -> None:
         self.program, self.directory, self.name, self.flags = program, directory, name, flags
-        self.peer_urls = {f"n{number}": free_url() for number in range(1, size + 1)}
-        self.client_urls = {server: free_url() for server in self.peer_urls}
+        self.has_tls = has_tls
+        self.peer_urls = {f"n{number}": self.free_url() for number in range(1, size + 1)}
+        self.client_urls = {server: self.free_url() for server in self.peer_urls}
+        self.store_urls: dict[str, str] = {}
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.user: list[str] = []
+        for ca in ("clients", "peers") if has_tls else ():
+            self.run("braid", "certificates", f"{name}-{ca}", "--name", "all", "--hosts", HOST)
 
     def __enter__(self) -> "Cluster":
         return self
@@ -95,9 +100,30 @@ class Cluster:
     def log(self, name: str) -> Path:
         return self.directory / f"{self.name}-{name}.log"
 
+    def free_url(self) -> str:
+        return free_url("https" if self.has_tls else "http")
+
+    def pem_files(self, ca: str) -> list[str]:
+        """The CA file, the certificate and the key of "clients" or "peers". All processes share them."""
+        return [str(self.directory / f"{self.name}-{ca}" / name) for name in ("ca.pem", "all.pem", "all-key.pem")]
+
+    def tls_flags(self, *cas: str) -> list[str]:
+        """The flags with which the ports for "clients" and "peers" require mutual TLS."""
+        prefixes, names = {"clients": "--", "peers": "--peer-"}, ("trusted-ca-file", "cert-file", "key-file")
+        return [f"{prefixes[ca]}{name}={file}" for ca in cas if self.has_tls for name, file in zip(names, self.pem_files(ca), strict=True)]
+
+    def tls_context(self, ca: str) -> ssl.SSLContext:
+        ca_file, certificate, key = self.pem_files(ca)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(ca_file)
+        context.load_cert_chain(certificate, key)
+        return context
+
     def environment(self) -> dict[str, str]:
-        endpoints = ",".join(self.client_urls.values())
-        return ENVIRONMENT | {"BRAID_ENDPOINTS": endpoints, "ETCDCTL_ENDPOINTS": endpoints, "ETCDCTL_API": "3"}
+        values = {"ENDPOINTS": ",".join(self.client_urls.values())}
+        if self.has_tls:
+            values |= zip(("CACERT", "CERT", "KEY"), self.pem_files("clients"), strict=True)
+        return ENVIRONMENT | {f"{tool}_{name}": value for tool in ("BRAID", "ETCDCTL") for name, value in values.items()} | {"ETCDCTL_API": "3"}
 
     def spawn(self, name: str, program: Program, *args: str) -> subprocess.Popen[bytes]:
         environment = ENVIRONMENT if args[0] in ("server", "store", "proxy") else self.environment()
@@ -116,7 +142,23 @@ class Cluster:
             *("server", "--name", server, "--data-dir", f"{self.name}/{server}", "--listen-client-urls", self.client_urls[server]),
             *("--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url, "--initial-cluster", members),
             *("--initial-cluster-token", self.name, "--quota-backend-bytes", str(1 << 30), *self.flags),
+            *self.tls_flags("clients", "peers"),
         )
+
+    def start_store(self, name: str, program: Program | None = None) -> subprocess.Popen[bytes]:
+        url = self.store_urls.setdefault(name, self.free_url())
+        return self.spawn(
+            name,
+            program or self.program,
+            *("store", "--name", name, "--data-dir", f"{self.name}/{name}", "--listen-peer-urls", url),
+            *("--placement-endpoints", ",".join(self.peer_urls.values()), "--quota-backend-bytes", str(1 << 30), *self.tls_flags("peers")),
+        )
+
+    def add_root(self) -> None:
+        """Enables authentication. Later commands log in as root."""
+        for command in ("role add root", "user add root:secret", "user grant-role root root", "auth enable"):
+            self.run("etcdctl", *command.split())
+        self.user = ["--user=root:secret"]
 
     def start_all(self, program: Program | None = None) -> None:
         for server in self.peer_urls:

@@ -265,21 +265,13 @@ fn running_proxies_keep_serving_and_need_the_flag_after_a_restart() {
 }
 
 #[test]
-fn the_rise_waits_for_a_proxy_that_would_lack_the_credential() {
+fn a_cluster_from_before_the_credential_requires_it_from_its_start() {
     let mut cluster = fixtures::open("0.6.0", "primary");
     let (peer, proxy) = (cluster.metrics_of("n1"), free_url());
-    cluster.spawn("x1", texts(&["proxy", "--name=x1", "--placement-endpoints", &peer, "--listen-client-urls", &proxy]));
-    wait_for("the version to wait for the proxy", || {
-        let status = upgrade(&mut cluster, "status");
-        status["summary"].as_str()?.contains("because proxy x1 would lack the peer credential").then_some(())
-    });
-    assert!(!cluster.admin_output(&[ROOT, "upgrade", "finalize", "--yes"]).status.success());
-
-    let flag = credential_flag(&cluster, "credential");
-    restart_with(&mut cluster, "x1", &[&flag]);
-    upgrade(&mut cluster, "finalize");
     wait_closed(&peer);
+    upgrade(&mut cluster, "status");
+    let flag = credential_flag(&cluster, "credential");
+    let flags = ["proxy", "--name=x1", "--placement-endpoints", &peer, "--listen-client-urls", &proxy, &flag];
+    cluster.spawn("x1", texts(&flags));
     etcdctl(&proxy, &format!("{ROOT} put a 1"));
-    restart_with(&mut cluster, "x1", &[]);
-    etcdctl(&proxy, &format!("{ROOT} put a 2"));
 }

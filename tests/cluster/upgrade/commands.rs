@@ -26,11 +26,11 @@ fn wait_for_metric(cluster: &TestCluster, line: &str) {
     wait_for(line, || cluster.endpoints.iter().all(has_line).then_some(()));
 }
 
-/// The line of each server's `identity.toml` that states the data format.
-fn formats(cluster: &TestCluster) -> [String; 3] {
+/// The line of each server's `identity.toml` that states the oldest release that may open it.
+fn min_releases(cluster: &TestCluster) -> [String; 3] {
     ["n1", "n2", "n3"].map(|server| {
         let identity = std::fs::read_to_string(cluster.path(&format!("{server}/identity.toml"))).unwrap();
-        identity.lines().find(|line| line.starts_with("format")).unwrap().to_owned()
+        identity.lines().find(|line| line.starts_with("min-release")).unwrap().to_owned()
     })
 }
 
@@ -87,13 +87,13 @@ fn a_pending_version_is_shown_can_be_held_and_waits_for_a_server_that_is_down() 
     browser.reads(&text);
     drop(browser);
 
-    let before = formats(&cluster);
+    let before = min_releases(&cluster);
     let mut n3 = cluster.processes.pop().unwrap();
     n3.kill().unwrap();
     wait_for_state(&mut cluster, "waiting");
     let (_, refusal) = cluster.admin_gives_up(&["upgrade", "finalize", "--yes"]);
     assert!(refusal.starts_with("cannot finalize the upgrade: ") && refusal.contains("n3"), "{refusal}");
-    assert_eq!(formats(&cluster), before);
+    assert_eq!(min_releases(&cluster), before);
     n3.restart().unwrap();
     cluster.processes.push(n3);
     wait_for_state(&mut cluster, "held");
@@ -101,7 +101,7 @@ fn a_pending_version_is_shown_can_be_held_and_waits_for_a_server_that_is_down() 
     let status = cluster.admin(&["upgrade", "finalize", "--yes"]);
     let fields = ["cluster_version", "pending_version", "state", "held"].map(|field| status[field].clone());
     assert_eq!(fields, [json!(current), Value::Null, json!("current"), json!(false)]);
-    assert_eq!(formats(&cluster), ["format = 2"; 3]);
+    assert_eq!(min_releases(&cluster), [(); 3].map(|()| format!("min-release = \"{current}\"")));
     assert_eq!(notice(&cluster), None);
     wait_for_metric(&cluster, "braid_placement_upgrade_pending 0");
 }

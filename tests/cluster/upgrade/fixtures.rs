@@ -1,4 +1,5 @@
-//! The data directories of every release open with all their data and state, before and after the cluster version rises.
+//! The data directories of every release open with all their data and state, before and after the cluster version rises, and also if
+//! the first start on them is killed.
 //!
 //! `tests/released/record.py` writes the directories, and with them the checks: commands, each with one expectation.
 //!
@@ -12,12 +13,13 @@
 //! | `streams` | Prints these lines first, and does not end |
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use braid_proto::cluster_version::Release;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::api::etcdctl;
 use crate::harness::clients::{RunningProgram, output};
@@ -26,33 +28,83 @@ use crate::harness::{TestCluster, WAIT_TIMEOUT, braid, free_url, must_run, stop,
 /// Clusters without authentication ignore it.
 pub const ROOT: &str = "--user=root:secret";
 
-macro_rules! releases {
-    ($($test:ident: $version:literal,)*) => {
-        const RELEASES: &[&str] = &[$($version),*];
+/// The files of the fixtures that a release can have: the checks, and the directories.
+const FIXTURES: [(&str, &str); 3] = [
+    ("checks.json", "directories.tar.xz"),
+    ("separate.json", "separate.tar.xz"),
+    ("upgrading.json", "upgrading.tar.xz"),
+];
+/// Log lines of the first start of a cluster that has skipped a release, in order.
+const START_STEPS: [&str; 3] =
+    ["wrote the identity of the data directory", "placement member opened", "raising the cluster version"];
+
+macro_rules! fixtures {
+    ($($test:ident: $version:literal $file:literal,)*) => {
+        const TESTED: &[(&str, &str)] = &[$(($version, $file)),*];
         $(#[test]
         fn $test() {
-            check_release($version);
+            read_checks($version, $file).keys().for_each(|name| check_cluster($version, name));
         })*
     };
 }
 
-releases! {
-    directories_of_0_1_0_keep_all_data_and_state: "0.1.0",
-    directories_of_0_2_0_keep_all_data_and_state: "0.2.0",
-    directories_of_0_3_0_keep_all_data_and_state: "0.3.0",
-    directories_of_0_4_0_keep_all_data_and_state: "0.4.0",
-    directories_of_0_5_0_keep_all_data_and_state: "0.5.0",
-    directories_of_0_6_0_keep_all_data_and_state: "0.6.0",
-    directories_of_0_7_0_keep_all_data_and_state: "0.7.0",
+fixtures! {
+    directories_of_0_1_0_keep_all_data_and_state: "0.1.0" "checks.json",
+    directories_of_0_2_0_keep_all_data_and_state: "0.2.0" "checks.json",
+    directories_of_0_3_0_keep_all_data_and_state: "0.3.0" "checks.json",
+    directories_of_0_4_0_keep_all_data_and_state: "0.4.0" "checks.json",
+    directories_of_0_5_0_keep_all_data_and_state: "0.5.0" "checks.json",
+    directories_of_0_6_0_keep_all_data_and_state: "0.6.0" "checks.json",
+    directories_of_0_7_0_keep_all_data_and_state: "0.7.0" "checks.json",
+    separate_store_and_users_of_0_2_0_keep_all_data_and_state: "0.2.0" "separate.json",
+    separate_store_and_users_of_0_6_0_keep_all_data_and_state: "0.6.0" "separate.json",
+    separate_store_and_users_of_0_7_0_keep_all_data_and_state: "0.7.0" "separate.json",
+    unfinished_upgrades_to_0_7_0_keep_all_data_and_state: "0.7.0" "upgrading.json",
 }
 
 #[test]
 fn every_release_has_a_fixture_and_every_fixture_a_test() {
-    let tested: BTreeSet<String> = texts(RELEASES).into_iter().collect();
     let entries = released().read_dir().unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    assert_eq!(entries.filter(|name| Release::parse(name).is_some()).collect::<BTreeSet<_>>(), tested);
+    let versions: Vec<String> = entries.filter(|name| Release::parse(name).is_some()).collect();
+    let files = versions.iter().flat_map(|version| FIXTURES.map(|(checks, _)| (version.as_str(), checks)));
+    let found: BTreeSet<_> = files.filter(|(version, checks)| released().join(version).join(checks).exists()).collect();
+    assert_eq!(found, TESTED.iter().copied().collect::<BTreeSet<_>>());
     for version in include_str!("../../../docs/CHANGELOG.md").lines().filter_map(|line| line.strip_prefix("## ")) {
-        assert!(tested.contains(version) || version == env!("CARGO_PKG_VERSION"), "{version} has no fixture");
+        let is_tested = found.contains(&(version, "checks.json"));
+        assert!(is_tested || version == env!("CARGO_PKG_VERSION"), "{version} has no fixture");
+    }
+}
+
+#[test]
+fn a_cluster_that_skips_a_release_keeps_everything_if_it_is_killed_after_each_step_of_its_start() {
+    check_killed_starts("0.6.0", "separate", &[&START_STEPS]);
+}
+
+#[test]
+fn any_old_cluster_keeps_everything_if_it_is_killed_once_during_its_start() {
+    let steps: Vec<&[&str]> = START_STEPS.chunks(1).collect();
+    for (version, name) in [("0.2.0", "separate"), ("0.6.0", "separate"), ("0.7.0", "held"), ("0.7.0", "rising")] {
+        check_killed_starts(version, name, &steps);
+    }
+}
+
+/// For each of the `runs`, opens the cluster anew, kills and restarts all its processes at each step of that run, and checks it.
+fn check_killed_starts(version: &str, name: &str, runs: &[&[&str]]) {
+    let _addresses = lock_addresses(version, name);
+    for steps in runs {
+        let mut cluster = open(version, name);
+        for step in *steps {
+            // `wait_for` polls too rarely: the next step follows within milliseconds.
+            let deadline = Instant::now() + WAIT_TIMEOUT;
+            while !cluster.processes.iter().any(|process| process.log_tail(1_000).contains(step)) {
+                assert!(Instant::now() < deadline, "no process has logged {step:?}");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            kill_and_restart(&mut cluster);
+        }
+        run_checks(&mut cluster, version, name, "checks", &format!("killed at {steps:?}"));
+        assert_eq!(upgrade(&mut cluster, "finalize")["cluster_version"], Release::CURRENT.to_string().as_str());
+        run_checks(&mut cluster, version, name, "finally", "in use again");
     }
 }
 
@@ -60,42 +112,72 @@ fn released() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
 
-/// The clusters of a release, by name.
-fn recorded(version: &str) -> Value {
-    serde_json::from_slice(&std::fs::read(released().join(version).join("checks.json")).unwrap()).unwrap()
-}
-
-fn check_release(version: &str) {
-    for (name, fixture) in recorded(version).as_object().unwrap() {
-        let (mut cluster, current) = (open(version, name), Release::CURRENT.to_string());
-        let run = |cluster: &mut TestCluster, list: &str, when: &str| {
-            eprintln!("{name} of {version}, {when}");
-            fixture[list].as_array().unwrap().iter().for_each(|check| wait_until_passed(cluster, check));
-        };
-        run(&mut cluster, "checks", "as it was stored");
-        let is_current = Release::parse(version) == Some(Release::CURRENT);
-        assert_eq!(upgrade(&mut cluster, "status")["cluster_version"] == current.as_str(), is_current);
-
-        assert_eq!(upgrade(&mut cluster, "finalize")["cluster_version"], current.as_str());
-        run(&mut cluster, "checks", "finalized");
-
-        cluster.processes.iter_mut().for_each(|server| server.kill().unwrap());
-        cluster.processes.iter_mut().for_each(|server| server.restart().unwrap());
-        assert_eq!(upgrade(&mut cluster, "status")["cluster_version"], current.as_str());
-        run(&mut cluster, "checks", "restarted");
-        run(&mut cluster, "finally", "in use again");
+/// The clusters of a fixture, by name; none if the release lacks that fixture.
+fn read_checks(version: &str, file: &str) -> Map<String, Value> {
+    let path = released().join(version).join(file);
+    if !path.exists() {
+        return Map::new();
     }
+    // Releases up to 0.7 have listed an eviction as a label.
+    let text = std::fs::read_to_string(path).unwrap();
+    serde_json::from_str(&text.replace(r#""labels": {"evict-leaders": "true"}"#, r#""evicts_leaders": true"#)).unwrap()
 }
 
-/// Starts this program on the directories of the cluster `name` of a release, at new addresses.
+/// What was recorded about the cluster `name` of a release, and the archive with its directories.
+fn recorded(version: &str, name: &str) -> (Value, PathBuf) {
+    let find = |(checks, archive): &(&str, &str)| {
+        Some((read_checks(version, checks).remove(name)?, released().join(version).join(archive)))
+    };
+    FIXTURES.iter().find_map(find).expect("the release has such a cluster")
+}
+
+/// A cluster with separate stores runs at its recorded addresses. So only the test that holds this lock may open it.
+fn lock_addresses(version: &str, name: &str) -> Option<File> {
+    recorded(version, name).0.get("stores")?;
+    let file = File::create(std::env::temp_dir().join(format!("braid-fixture-{version}-{name}.lock"))).unwrap();
+    file.lock().unwrap();
+    Some(file)
+}
+
+fn check_cluster(version: &str, name: &str) {
+    let _addresses = lock_addresses(version, name);
+    let (mut cluster, current) = (open(version, name), Release::CURRENT.to_string());
+    run_checks(&mut cluster, version, name, "checks", "as it was stored");
+    // An older version has risen to the previous release, and no further. An interrupted rise to this release ends by itself.
+    let (release, first) = (Release::parse(version).unwrap(), upgrade(&mut cluster, "status"));
+    if (release, name) != (Release::CURRENT, "rising") {
+        let expected = if release == Release::CURRENT && name != "held" { release } else { Release::PREVIOUS };
+        assert_eq!(first["cluster_version"], expected.to_string().as_str());
+        assert_ne!(first["state"], "finalizing");
+    }
+
+    assert_eq!(upgrade(&mut cluster, "finalize")["cluster_version"], current.as_str());
+    run_checks(&mut cluster, version, name, "checks", "finalized");
+
+    kill_and_restart(&mut cluster);
+    assert_eq!(upgrade(&mut cluster, "status")["cluster_version"], current.as_str());
+    run_checks(&mut cluster, version, name, "checks", "restarted");
+    run_checks(&mut cluster, version, name, "finally", "in use again");
+}
+
+fn kill_and_restart(cluster: &mut TestCluster) {
+    cluster.processes.iter_mut().for_each(|process| process.kill().unwrap());
+    cluster.processes.iter_mut().for_each(|process| process.restart().unwrap());
+}
+
+fn run_checks(cluster: &mut TestCluster, version: &str, name: &str, list: &str, when: &str) {
+    eprintln!("{name} of {version}, {when}");
+    recorded(version, name).0[list].as_array().unwrap().iter().for_each(|check| wait_until_passed(cluster, check));
+}
+
+/// Starts this program on the directories of the cluster `name` of a release: at new addresses, unless it has separate stores.
 pub fn open(version: &str, name: &str) -> TestCluster {
-    let mut cluster = TestCluster::empty();
-    let archive = released().join(version).join("directories.tar.xz");
+    let (mut cluster, (fixture, archive)) = (TestCluster::empty(), recorded(version, name));
     let mut tar = Command::new("tar");
     let unpacked = output(tar.args(["--no-same-owner", "-C", &cluster.path(""), "-xJf"]).arg(archive), b"");
     assert!(unpacked.status.success(), "{}", String::from_utf8_lossy(&unpacked.stderr));
 
-    let members = recorded(version)[name]["members"].as_object().unwrap().clone();
+    let members = fixture["members"].as_object().unwrap();
     let join =
         |urls: &[(&str, String)]| urls.iter().map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(",");
     let old: Vec<_> = members.iter().map(|(name, url)| (name.as_str(), url.as_str().unwrap().to_owned())).collect();
@@ -114,9 +196,18 @@ pub fn open(version: &str, name: &str) -> TestCluster {
             stop(&mut process);
         }
     }
-    let new: Vec<_> = old.iter().map(|(server, _)| (*server, free_url())).collect();
+    let stores = fixture["stores"].as_object();
+    let address = |url: &String| if stores.is_some() { url.clone() } else { free_url() };
+    let new: Vec<_> = old.iter().map(|(server, url)| (*server, address(url))).collect();
     for (server, url) in &new {
         cluster.server(server, url, &join(&new), &[]);
+    }
+    let placement = new.iter().map(|(_, url)| url.as_str()).collect::<Vec<_>>().join(",");
+    for (store, url) in stores.into_iter().flatten() {
+        let (dir, url) = (cluster.path(&format!("{name}/{store}")), url.as_str().unwrap());
+        let flags =
+            ["--listen-peer-urls", url, "--placement-endpoints", &placement, "--quota-backend-bytes=1073741824"];
+        cluster.spawn(store, [texts(&["store", "--name", store, "--data-dir", &dir]), texts(&flags)].concat());
     }
     cluster
 }
