@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Upgrades a cluster and its standby under load, downgrades both, upgrades them again and finalizes. Usage: rolling.py RELEASED BRAID
 
-The primary has quotas, a hold on history, an evicted store and a running move. The released `backup follow` and `restore --follow` run
-throughout. All of that is checked after every restart. At the end, the released program must exit on every data directory without changing
-it, and must be unable to join.
+Both clusters have mutual TLS and users. The primary has quotas, a hold on history, an evicted store and a running move. The released
+`backup follow` and `restore --follow` run throughout. All of that is checked after every restart. At the end, the released program must exit
+on every data directory without changing it, and must be unable to join.
 """
 
 import base64
@@ -12,6 +12,7 @@ import itertools
 import json
 import os
 import re
+import ssl
 import sys
 import tempfile
 import threading
@@ -20,10 +21,11 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from servers import WAIT_SECONDS, Cluster, Failed, Program, eventually, free_url, require
+from servers import WAIT_SECONDS, Cluster, Failed, Program, eventually, require
 
 SERVERS = ("n1", "n2", "n3")
 EVICTED = "n3"
+CHEAP_LOGINS = "--bcrypt-cost=4"
 QUOTAS = {"/blocked/": 0, "/load/": 8 << 30}
 # The region from this key on is moved. With its size and the rate limit, the move outlasts the test.
 MOVED_KEY, MOVED_MIB, MOVE_RATE = "x", 24, "64KiB"
@@ -33,22 +35,39 @@ def encode(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-def put(url: str, pairs: dict[str, bytes]) -> int:
-    """Writes keys in one transaction, and returns its revision."""
-    puts = [{"requestPut": {"key": encode(key.encode()), "value": encode(value)}} for key, value in pairs.items()]
-    try:
-        with urllib.request.urlopen(f"{url}/v3/kv/txn", json.dumps({"success": puts}).encode(), timeout=10) as response:
-            return int(json.load(response)["header"]["revision"])
-    except (OSError, http.client.HTTPException) as error:
-        raise Failed(f"put at {url}: {error}") from error
+class Gateway:
+    """Calls a cluster's JSON gateway as root."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.tls, self.token = cluster.tls_context("clients"), ""
+
+    def post(self, url: str, body: dict[str, Any], headers: dict[str, str]) -> Any:
+        try:
+            with urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers), timeout=10, context=self.tls) as response:
+                return json.load(response)
+        except (OSError, http.client.HTTPException) as error:
+            if getattr(error, "code", None) == http.client.UNAUTHORIZED:
+                self.token = ""
+            raise Failed(f"{url}: {error}") from error
+
+    def put(self, url: str, pairs: dict[str, bytes]) -> int:
+        """Writes keys in one transaction, and returns its revision."""
+        self.token = self.token or self.post(f"{url}/v3/auth/authenticate", {"name": "root", "password": "secret"}, {})["token"]
+        puts = [{"requestPut": {"key": encode(key.encode()), "value": encode(value)}} for key, value in pairs.items()]
+        return int(self.post(f"{url}/v3/kv/txn", {"success": puts}, {"Authorization": self.token})["header"]["revision"])
 
 
-def is_ready(url: str) -> bool:
+def is_ready(url: str, tls: ssl.SSLContext) -> bool:
     try:
-        with urllib.request.urlopen(f"{url}/readyz", timeout=10):
+        with urllib.request.urlopen(f"{url}/readyz", timeout=10, context=tls):
             return True
     except (OSError, http.client.HTTPException) as error:
         raise Failed(f"{url}/readyz: {error}") from error
+
+
+def is_evicted(store: dict[str, Any]) -> bool:
+    # Gate::Since0_8: commands of 0.7.0 show an eviction as a label.
+    return bool(store.get("evicts_leaders", store["labels"].get("evict-leaders") == "true"))
 
 
 def read(cluster: Cluster, prefix: str) -> dict[str, dict[str, Any]]:
@@ -59,15 +78,15 @@ def read(cluster: Cluster, prefix: str) -> dict[str, dict[str, Any]]:
 class Load(threading.Thread):
     """Writes pairs of keys in two regions, through each endpoint in turn, and remembers the acknowledged revisions."""
 
-    def __init__(self, urls: list[str]) -> None:
+    def __init__(self, gateway: Gateway, urls: list[str]) -> None:
         super().__init__(daemon=True)
-        self.urls, self.stopping = urls, threading.Event()
+        self.gateway, self.urls, self.stopping = gateway, urls, threading.Event()
         self.acknowledged: list[tuple[int, int]] = []
 
     def run(self) -> None:
         for number in itertools.count():
             try:
-                revision = put(self.urls[number % len(self.urls)], {f"/load/{half}/{number}": b"value" for half in "an"})
+                revision = self.gateway.put(self.urls[number % len(self.urls)], {f"/load/{half}/{number}": b"value" for half in "an"})
                 self.acknowledged.append((number, revision))
             except Failed:
                 pass
@@ -95,21 +114,20 @@ class Scenario:
 
     def __init__(self, released: Program, new: Program, primary: Cluster, standby: Cluster) -> None:
         self.released, self.new, self.primary, self.standby = released, new, primary, standby
-        self.store_url, self.proxy_url = free_url(), free_url()
-        self.load = Load([*primary.client_urls.values(), self.proxy_url])
+        self.gateway, self.proxy_url = Gateway(primary), primary.free_url()
+        self.load = Load(self.gateway, [*primary.client_urls.values(), self.proxy_url])
         self.moved_region, self.target_store, self.begun = 0, 0, time.monotonic()
 
     def report(self, text: str) -> None:
         print(f"{time.monotonic() - self.begun:4.0f} s  {text}", flush=True)
 
     def start(self, cluster: Cluster, name: str, program: Program) -> None:
-        placement = ("--name", name, "--placement-endpoints", ",".join(cluster.peer_urls.values()))
         if name.startswith("s"):
-            url = self.store_url if name == "s4" else free_url()
-            flags = ("--data-dir", f"{cluster.name}/{name}", "--listen-peer-urls", url, "--quota-backend-bytes", str(1 << 30))
-            cluster.spawn(name, program, "store", *placement, *flags)
+            cluster.start_store(name, program)
         elif name.startswith("p"):
-            cluster.spawn(name, program, "proxy", *placement, "--listen-client-urls", self.proxy_url if name == "p1" else free_url())
+            url, placement = self.proxy_url if name == "p1" else cluster.free_url(), ",".join(cluster.peer_urls.values())
+            flags = ("--name", name, "--placement-endpoints", placement, "--listen-client-urls", url, *cluster.tls_flags("clients", "peers"))
+            cluster.spawn(name, program, "proxy", *flags)
         else:
             cluster.start(name, program)
 
@@ -119,24 +137,29 @@ class Scenario:
     def set_up(self) -> None:
         primary, standby = self.primary, self.standby
         primary.start_all()
+        eventually("the first read", lambda: primary.etcdctl("get", "a"))
+        primary.add_root()
+        # The standby gets the primary's root with its first backup.
+        standby.user = primary.user
         primary.change("scheduler", "set", f"move-bytes-per-second={MOVE_RATE}", "snapshot-seconds-max=3600")
         # Only the administrator's move may bring a replica to the fourth store.
         for scheduler in ("balance-replicas", "hot", "teams"):
             primary.change("scheduler", "pause", scheduler)
         for number in range(MOVED_MIB):
-            eventually("a put", lambda number=number: put(primary.client_urls["n1"], {f"{MOVED_KEY}{number}": os.urandom(1 << 20)}))
+            pairs = {f"{MOVED_KEY}{number}": os.urandom(1 << 20)}
+            eventually("a put", lambda pairs=pairs: self.gateway.put(primary.client_urls["n1"], pairs))
         for name in ("s4", "p1"):
             self.start(primary, name, self.released)
         for prefix, limit in QUOTAS.items():
             primary.change("quota", "set", prefix, f"--bytes={limit}")
         primary.change("store", "evict-leaders", EVICTED, "--wait")
         self.load.start()
-        primary.run("braid", "backup", "create", "held", "--next-within=2h")
-        primary.spawn("follow", self.released, "backup", "follow", "backups", "--every=1s")
+        primary.run("braid", "backup", "create", *primary.user, "held", "--next-within=2h")
+        primary.spawn("follow", self.released, "backup", "follow", *primary.user, "backups", "--every=1s")
         eventually("the first backup", lambda: "whole" in primary.run("braid", "backup", "list", "--simple", "backups"))
         standby.start_all()
-        standby.spawn("follow", self.released, "restore", "backups", "--follow")
-        primary.run("etcdctl", "compaction", str(self.load.next_revision()))
+        standby.spawn("follow", self.released, "restore", *standby.user, "backups", "--follow")
+        primary.run("etcdctl", *primary.user, "compaction", str(self.load.next_revision()))
         self.moved_region = primary.admin("region", "at-key", MOVED_KEY)["region"]["id"]
         self.target_store = eventually("the fourth store", lambda: self.stores(primary).get("s4"))["id"]
         primary.change("region", "move-peer", str(self.moved_region), "--from", "n2", "--to", "s4")
@@ -145,13 +168,13 @@ class Scenario:
         primary = self.primary
         quotas = primary.admin("quota", "list")["quotas"]
         require({quota["prefix"]: quota["limit_bytes"] for quota in quotas} == QUOTAS, f"the quotas are {quotas}")
-        blocked = primary.attempt("etcdctl", "put", "/blocked/key", "value")
+        blocked = primary.attempt("etcdctl", *primary.user, "put", "/blocked/key", "value")
         require("database space exceeded" in blocked.stderr, f"the quota does not block a put: {blocked.stdout}{blocked.stderr}")
         require('"held"' in primary.finding("history_held"), f"the hold is missing from {primary.findings()}")
         evicted = self.stores(primary)[EVICTED]
         led = {region["id"] for region in primary.admin("region", "list")["regions"] if region["leader_store"] == evicted["id"]}
         # A region has one operator at a time, so the one that is moved keeps its leader.
-        require(evicted["labels"].get("evict-leaders") == "true" and led <= {self.moved_region}, f"the eviction is lost: {evicted}")
+        require(is_evicted(evicted) and led <= {self.moved_region}, f"the eviction is lost: {evicted}")
         operators = primary.admin("operator", "list")["operators"]
         require(any(operator["region"] == self.moved_region for operator in operators), f"the move is missing from {operators}")
         return True
@@ -163,19 +186,22 @@ class Scenario:
 
     def check(self) -> None:
         revision = self.load.next_revision()
-        urls = [*self.primary.client_urls.values(), *self.standby.client_urls.values(), self.proxy_url, self.store_url]
-        eventually("every process to be ready", lambda: all(is_ready(url) for url in urls))
+        ports = [(url, cluster.tls_context("clients")) for cluster in (self.primary, self.standby) for url in cluster.client_urls.values()]
+        ports += [(self.proxy_url, self.gateway.tls), (self.primary.store_urls["s4"], self.primary.tls_context("peers"))]
+        eventually("every process to be ready", lambda: all(is_ready(*port) for port in ports))
         eventually("the primary's state", self.check_primary)
         eventually(f"the standby to reach revision {revision}", lambda: self.standby_revision() >= revision)
-        refused = self.standby.attempt("etcdctl", "--command-timeout=200ms", "get", "a")
+        refused = self.standby.attempt("etcdctl", *self.standby.user, "--command-timeout=200ms", "get", "a")
         require(refused.returncode != 0, "the standby has served a client")
+        for cluster in (self.primary, self.standby):
+            require("--user" in cluster.attempt("braid", "admin", "store", "list").stderr, f"{cluster.name} needs no login")
         for cluster in (self.primary, self.standby):
             for name, process in cluster.processes.items():
                 require(process.poll() is None, f"{cluster.name}'s {name} has exited with {process.returncode}")
 
     def restart(self, cluster: Cluster, name: str, program: Program) -> None:
         if name != "p1":
-            cluster.run("braid", "admin", "can-stop", name, "--wait")
+            cluster.run("braid", "admin", *cluster.user, "can-stop", name, "--wait")
         cluster.stop(name)
         self.start(cluster, name, program)
         if name != "p1":
@@ -189,7 +215,16 @@ class Scenario:
                 self.restart(cluster, name, program)
             self.check()
             self.report(f"{name} runs {program.version}")
+        self.repeat_eviction(self.primary.program)
         self.primary.program = self.standby.program = self.new
+
+    def repeat_eviction(self, command: Program) -> None:
+        """Stops and starts the eviction with the admin commands of `command`."""
+        for flags in (["--stop"], []):
+            self.primary.program = command
+            self.primary.change("store", "evict-leaders", EVICTED, *flags)
+            self.primary.program = self.new
+            require(is_evicted(self.stores(self.primary)[EVICTED]) != bool(flags), f"evict-leaders {flags} of {command.version} has no effect")
 
     def wait_for_state(self, state: str) -> None:
         for cluster in (self.primary, self.standby):
@@ -198,12 +233,12 @@ class Scenario:
     def check_released_exits(self, cluster: Cluster, name: str) -> None:
         """The new program is restarted afterwards, so this is also a rolling restart on the converted state."""
         directory = cluster.directory / cluster.name / name
-        cluster.run("braid", "admin", "can-stop", name, "--wait")
+        cluster.run("braid", "admin", *cluster.user, "can-stop", name, "--wait")
         cluster.stop(name)
         before = {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in directory.rglob("*")}
         self.start(cluster, name, self.released)
         require(cluster.processes[name].wait(WAIT_SECONDS) != 0, f"{self.released.version} has accepted {directory}")
-        require("format" in cluster.log(name).read_text().splitlines()[-1], f"{self.released.version} has exited for another reason")
+        require("is closed to braid" in cluster.log(name).read_text().splitlines()[-1], f"{self.released.version} has exited for another reason")
         after = {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in directory.rglob("*")}
         require(after == before, f"{self.released.version} has changed {[path for path in before | after if before.get(path) != after.get(path)]}")
         self.start(cluster, name, self.new)
@@ -212,10 +247,11 @@ class Scenario:
         primary, version = self.primary, self.new.version.rpartition(".")[0]
         self.start(primary, "s5", self.released)
         self.start(primary, "p2", self.released)
-        peer_url = free_url()
+        peer_url = primary.free_url()
         eventually("a new member", lambda: primary.etcdctl("member", "add", "n4", "--learner", f"--peer-urls={peer_url}"))
         members = ",".join(f"{name}={url}" for name, url in (primary.peer_urls | {"n4": peer_url}).items())
-        flags = ("--listen-peer-urls", peer_url, "--listen-client-urls", free_url(), "--initial-cluster", members)
+        flags = ("--listen-peer-urls", peer_url, "--listen-client-urls", primary.free_url(), "--initial-cluster", members)
+        flags += tuple(primary.tls_flags("clients", "peers"))
         primary.spawn("n4", self.released, "server", "--name=n4", "--data-dir=primary/n4", "--initial-cluster-state=existing", *flags)
         for name in ("s5", "p2", "n4"):
             refusal = rf"version (is )?{re.escape(version)}\b"
@@ -227,7 +263,7 @@ class Scenario:
         for name in ("s5", "p2", "n4"):
             primary.kill(name)
         unstarted = next(member for member in listed if "name" not in member)
-        primary.run("etcdctl", "--command-timeout=60s", "member", "remove", f"{unstarted['ID']:x}")
+        primary.run("etcdctl", *primary.user, "--command-timeout=60s", "member", "remove", f"{unstarted['ID']:x}")
 
     def finish(self) -> None:
         """Uses each piece of state for what it was kept for."""
@@ -242,10 +278,10 @@ class Scenario:
         eventually("the move to finish", has_moved)
         self.load.stop_and_verify(primary)
         require(primary.change("region", "check")["same"], "replicas differ")
-        backup = primary.attempt("braid", "backup", "create", "held")
+        backup = primary.attempt("braid", "backup", "create", *primary.user, "held")
         require("changes since the last backup" in backup.stdout + backup.stderr, f"the hold has not kept the history: {backup}")
         primary.stop("follow")
-        standby.run("braid", "restore", "backups")
+        standby.run("braid", "restore", *standby.user, "backups")
         expected = read(primary, "")
         require(eventually("the promoted standby", lambda: read(standby, "")) == expected, "the promoted standby has other keys")
         self.report(f"the move has finished, and both clusters have all {len(self.load.acknowledged)} acknowledged transactions")
@@ -262,6 +298,7 @@ class Scenario:
         self.wait_for_state("held")
         for cluster in (self.primary, self.standby):
             require(cluster.admin("upgrade", "finalize", "--yes")["state"] == "current", f"{cluster.name} is not finalized")
+        self.repeat_eviction(self.released)
         self.check()
         self.report("finalized")
         for name in (*SERVERS, "s4"):
@@ -277,8 +314,8 @@ def main(released: Program, new: Program) -> None:
     with tempfile.TemporaryDirectory(prefix="braid-rolling-") as temporary:
         directory = Path(temporary)
         with (
-            Cluster(released, directory, "primary", len(SERVERS), f"--initial-split-keys=/load/n,{MOVED_KEY}") as primary,
-            Cluster(released, directory, "standby", len(SERVERS)) as standby,
+            Cluster(released, directory, "primary", len(SERVERS), f"--initial-split-keys=/load/n,{MOVED_KEY}", CHEAP_LOGINS, has_tls=True) as primary,
+            Cluster(released, directory, "standby", len(SERVERS), CHEAP_LOGINS, has_tls=True) as standby,
         ):
             Scenario(released, new, primary, standby).run()
 
