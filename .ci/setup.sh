@@ -160,6 +160,9 @@ fi
 promtool=$tools/usr/bin/promtool
 [ -x "$promtool" ] || promtool=promtool
 text="$mark
+[build]
+rustc-workspace-wrapper = \".ci/rustc.sh\"
+
 [env]
 ROCKSDB_LIB_DIR = \"$BRAID_CACHE/rocksdb\"
 ROCKSDB_STATIC = \"1\"
