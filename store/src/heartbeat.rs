@@ -273,7 +273,7 @@ impl HeartbeatWorker {
             self.context.lease_expiry.set(expiry);
             self.context.sequencer.observe_auth_version(response.auth_version);
             if self.context.has_lost_writes.load(Ordering::Acquire) {
-                self.on_loss_reported(response.has_ended_history(), response.drop_below);
+                self.on_loss_reported(response.has_ended_history.unwrap_or_default(), response.drop_below);
             }
         }
         if let Some(prefixes) = self.quotas.on_orders(response.quotas.unwrap_or_default(), Instant::now()) {

@@ -99,6 +99,8 @@ pub struct RegionMap {
     /// The location labels that have lately changed on some store, and when. `None`: since the last tick.
     relabelled: BTreeMap<String, Option<u64>>,
     has_ticked: bool,
+    /// No replica moves for a label that only some stores have, however long that lasts.
+    pub holds_partial_labels: bool,
     /// See `mismatches`.
     differing: BTreeSet<RegionId>,
     preference: StorePreference,

@@ -213,7 +213,7 @@ impl RegionMap {
             let all: Vec<_> = labelled.iter().chain(&lacking).map(|store| &store.labels).collect();
             let is_futile = failure_domains::distinguishes(name, all.iter().copied())
                 && !failure_domains::can_spread(name, &all, self.replicas);
-            let is_held = self.relabelled.contains_key(name) || is_futile;
+            let is_held = self.holds_partial_labels || self.relabelled.contains_key(name) || is_futile;
             Some(PartialLabel { name, lacking, is_held, level })
         })
     }

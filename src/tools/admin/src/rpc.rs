@@ -2,6 +2,7 @@
 
 use braid_control::admin::messages::*;
 use braid_control::pb::admin_client::AdminClient;
+use braid_proto::pb::PlacementHeader;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 

@@ -1,5 +1,6 @@
 //! Tests the answers about the last hour as text.
 
+use braid_control::pb::{HealthFinding, HealthResponse};
 use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::*;
 

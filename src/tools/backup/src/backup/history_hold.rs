@@ -41,7 +41,7 @@ pub struct OtherCluster {
 impl HistoryHoldGuard {
     /// Keeps the history from `revision` on; 0 means from the newest revision on.
     pub async fn keep(context: &FullBackupContext, revision: i64) -> Result<Self> {
-        let request = KeepHistoryRequest { revision, all_cuts: true, ..KeepHistoryRequest::default() };
+        let request = KeepHistoryRequest { revision, all_cuts: true };
         let (said, responses) =
             context.client.call_with_retry(async |session| request_hold(&session, request).await).await?;
         let request = KeepHistoryRequest { revision: said.revision, ..KeepHistoryRequest::default() };
