@@ -15,12 +15,15 @@ use parking_lot::{Condvar, Mutex};
 use tempfile::TempDir;
 
 use crate::harness::clients::output;
+use crate::harness::security::Security;
 
 pub mod aged_database;
+pub mod certificates;
 pub(crate) mod clients;
 pub(crate) mod delays;
 pub mod etcd;
 pub(crate) mod mock_s3;
+pub mod security;
 mod settle;
 
 /// The flag for tests in which no leader fails, so that a busy machine causes no election. It also raises the minimum lease TTL to 8 s.
@@ -187,6 +190,8 @@ pub struct TestCluster {
     pub processes: Vec<ChildProcess>,
     /// Client URLs of its proxies.
     pub endpoints: Vec<String>,
+    /// The certificates of its processes and callers.
+    pub security: Security,
     dir: TempDir,
     _turn: ClusterPermit,
 }
@@ -196,7 +201,20 @@ impl TestCluster {
     pub fn empty() -> Self {
         let turn = acquire_permit();
         let dir = tempfile::Builder::new().prefix("braid-cluster-").tempdir().expect("a temporary folder");
-        Self { processes: Vec::new(), endpoints: Vec::new(), dir, _turn: turn }
+        Self { processes: Vec::new(), endpoints: Vec::new(), security: Security::default(), dir, _turn: turn }
+    }
+
+    /// One without processes, which will have [mutual TLS](security). Continue with [`Self::with_servers`] or [`Self::with_roles`].
+    pub fn secure() -> Self {
+        let mut cluster = Self::empty();
+        cluster.security = Security::mutual_tls();
+        cluster
+    }
+
+    /// Creates the [users](security) of a secure cluster, and enables authentication.
+    pub fn with_users(self) -> Self {
+        self.security.enable_users(&self.endpoints[0]);
+        self
     }
 
     /// `braid dev` with `flags`.
@@ -220,19 +238,23 @@ impl TestCluster {
 
     /// `count` `braid server`, each with `flags`. Returns when the cluster has [settled](Self::wait_settled).
     pub fn servers_of(count: usize, flags: &[&str]) -> Self {
-        let mut cluster = Self::empty();
-        let peers: Vec<String> = (0..count).map(|_| free_url()).collect();
+        Self::empty().with_servers(count, flags)
+    }
+
+    /// Starts the processes of [`Self::servers_of`].
+    pub fn with_servers(mut self, count: usize, flags: &[&str]) -> Self {
+        let peers: Vec<String> = (0..count).map(|_| self.security.free_url()).collect();
         let all: Vec<String> = peers.iter().enumerate().map(|(i, url)| format!("n{}={url}", i + 1)).collect();
         for (i, peer) in peers.iter().enumerate() {
-            cluster.server(&format!("n{}", i + 1), peer, &all.join(","), flags);
+            self.server(&format!("n{}", i + 1), peer, &all.join(","), flags);
             if i + 1 < count {
-                cluster.wait_peer_port(peer);
+                self.wait_peer_port(peer);
             }
         }
-        cluster.wait_healthy();
-        cluster.wait_stores(count);
-        cluster.wait_settled();
-        cluster
+        self.wait_healthy();
+        self.wait_stores(count);
+        self.wait_settled();
+        self
     }
 
     /// Starts one more `braid server`, which others reach at `peer`. `all`: the members by its `--initial-cluster`.
@@ -247,7 +269,7 @@ impl TestCluster {
 
     /// Starts a process that listens for others at `listen`, and finds placement at `placement` unless it is a member.
     fn start_role(&mut self, role: ProcessRole, name: &str, listen: &str, placement: &[String], flags: &[&str]) {
-        let client = role.includes(ProcessRole::Proxy).then(free_url);
+        let client = role.includes(ProcessRole::Proxy).then(|| self.security.free_url());
         let data_dir = self.dir.path().join(name);
         let line = MemberCommandLine {
             role,
@@ -260,41 +282,52 @@ impl TestCluster {
             placement,
             quota_bytes: Some(QUOTA),
         };
-        self.spawn(name, [line.args(System::Braid), texts(flags)].concat());
+        self.spawn(name, [line.args(System::Braid), self.security.issue(role, name), texts(flags)].concat());
         self.endpoints.extend(client);
     }
 
     /// `placement` placement members, `stores` stores and `proxies` proxies, all processes of their own. `placement`
     /// and `store` get these flags more. [`NO_FAILOVER`] in `placement` applies to all processes. Returns when the cluster has settled.
     pub fn split(members: usize, stores: usize, proxies: usize, placement: &[&str], store: &[&str]) -> Self {
-        let mut cluster = Self::empty();
-        let peers: Vec<String> = (0..members).map(|_| free_url()).collect();
+        Self::empty().with_roles(members, stores, proxies, placement, store)
+    }
+
+    /// Starts the processes of [`Self::split`].
+    pub fn with_roles(
+        mut self,
+        members: usize,
+        stores: usize,
+        proxies: usize,
+        placement: &[&str],
+        store: &[&str],
+    ) -> Self {
+        let peers: Vec<String> = (0..members).map(|_| self.security.free_url()).collect();
         let all: Vec<String> = peers.iter().enumerate().map(|(i, url)| format!("placement-{}={url}", i + 1)).collect();
         let all = all.join(",");
         let common: &[&str] = if placement.contains(&NO_FAILOVER) { &[NO_FAILOVER] } else { &[] };
         let placement = [&["--initial-cluster", all.as_str()], placement].concat();
         for (i, peer) in peers.iter().enumerate() {
-            cluster.start_role(ProcessRole::Placement, &format!("placement-{}", i + 1), peer, &peers, &placement);
+            self.start_role(ProcessRole::Placement, &format!("placement-{}", i + 1), peer, &peers, &placement);
             if i + 1 < members {
-                cluster.wait_peer_port(peer);
+                self.wait_peer_port(peer);
             }
         }
         for i in 1..=stores {
-            cluster.start_role(
+            self.start_role(
                 ProcessRole::Store,
                 &format!("store-{i}"),
-                &free_url(),
+                &self.security.free_url(),
                 &peers,
                 &[common, store].concat(),
             );
         }
         for i in 1..=proxies {
-            cluster.start_role(ProcessRole::Proxy, &format!("proxy-{i}"), "", &peers, common);
+            self.start_role(ProcessRole::Proxy, &format!("proxy-{i}"), "", &peers, common);
         }
-        cluster.wait_healthy();
-        cluster.wait_stores(stores);
-        cluster.wait_settled();
-        cluster
+        self.wait_healthy();
+        self.wait_stores(stores);
+        self.wait_settled();
+        self
     }
 
     /// Waits until a new member answers at `peer`. It binds that port first, but serves it only after it has asked the other members. So
@@ -302,7 +335,7 @@ impl TestCluster {
     fn wait_peer_port(&mut self, peer: &str) {
         wait_for(&format!("{peer} to answer"), || {
             self.processes.iter_mut().for_each(must_run);
-            http_get(peer, "/health").ok()
+            self.security.peer().http_get(peer, "/health").ok()
         });
     }
 
@@ -364,7 +397,7 @@ impl TestCluster {
         for endpoint in self.endpoints.clone() {
             wait_for(&format!("{endpoint} to be healthy"), || {
                 self.processes.iter_mut().for_each(must_run);
-                let (status, body) = http_get(&endpoint, "/health").ok()?;
+                let (status, body) = self.security.visitor().http_get(&endpoint, "/health").ok()?;
                 (status == 200 && body.contains("\"health\":\"true\"")).then_some(())
             });
         }
@@ -394,7 +427,8 @@ impl TestCluster {
 
     /// How `braid admin ARGS` ends.
     pub fn admin_output(&self, args: &[&str]) -> Output {
-        run(&[&["admin", "--endpoints", &self.endpoints.join(",")], args].concat())
+        let endpoints = self.endpoints.join(",");
+        output(braid().envs(self.security.admin().env()).args(["admin", "--endpoints", &endpoints]).args(args), b"")
     }
 }
 

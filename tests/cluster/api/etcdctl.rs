@@ -7,6 +7,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 use crate::harness::clients;
+use crate::harness::security::Credentials;
 use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT, cases, wait_for};
 
 /// etcd's command line client: `$ETCDCTL`, else the package's, else the first one on the PATH.
@@ -28,24 +29,30 @@ pub fn is_late(error: &str) -> bool {
 /// etcdctl, pointed at a cluster.
 pub struct Etcdctl {
     endpoints: String,
+    credentials: Credentials,
 }
 
 impl Etcdctl {
-    /// Talks to all proxies of `cluster`.
+    /// Talks to all proxies of `cluster`, as its administrator.
     pub fn of(cluster: &TestCluster) -> Self {
-        Self { endpoints: cluster.endpoints.join(",") }
+        Self::with(&cluster.endpoints.join(","), &cluster.security.admin())
     }
 
     /// Talks to one endpoint.
     pub fn at(endpoint: &str) -> Self {
-        Self { endpoints: endpoint.to_owned() }
+        Self::with(endpoint, &Credentials::default())
+    }
+
+    /// Talks to these endpoints, and presents `credentials`.
+    pub fn with(endpoints: &str, credentials: &Credentials) -> Self {
+        Self { endpoints: endpoints.to_owned(), credentials: credentials.clone() }
     }
 
     /// Pointed at the cluster, without a command yet.
     pub fn command(&self) -> Command {
         let mut command = Command::new(program());
         command.env("ETCDCTL_API", "3").env_remove("ETCDCTL_ENDPOINTS");
-        command.arg(format!("--endpoints={}", self.endpoints));
+        command.arg(format!("--endpoints={}", self.endpoints)).args(self.credentials.flags());
         command
     }
 

@@ -1,5 +1,5 @@
 //! All data is lost, and the manual brings it back: its commands are run as the page has them. Meanwhile nobody thinks of the
-//! backups, which go on: those of cron, and the service that follows.
+//! backups, which go on: those of cron, and the service that follows. The cluster has mutual TLS and users.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,6 +14,7 @@ use crate::api::etcdctl::{self, Etcdctl};
 use crate::backups::point_in_time::{Acked, HIDDEN, branch, clear_env, must_match_acked, write};
 use crate::faults::kill::counted;
 use crate::harness::clients;
+use crate::harness::security::ROOT;
 use crate::harness::{TestCluster, acquire_permit, free_url, texts, wait_for};
 
 /// The manual.
@@ -27,6 +28,8 @@ struct BackupManual {
     dest: String,
     endpoints: Vec<String>,
     metrics: String,
+    /// The administrator's certificate and login, as variables.
+    credentials: Vec<(String, String)>,
 }
 
 /// A backup that is whole, as `braid backup list` shows it.
@@ -41,7 +44,13 @@ impl BackupManual {
         let dest = dir.path().join("backups");
         std::fs::create_dir(&dest).expect("a temporary folder can be written");
         let dest = dest.display().to_string();
-        Self { dir, dest, endpoints: cluster.endpoints.clone(), metrics: free_url() }
+        Self {
+            dir,
+            dest,
+            endpoints: cluster.endpoints.clone(),
+            metrics: free_url(),
+            credentials: cluster.security.admin().env(),
+        }
     }
 
     /// The lines of a section's code blocks of one `kind`.
@@ -77,7 +86,7 @@ impl BackupManual {
     fn run(&self, line: &str) -> (bool, String) {
         let mut shell = Command::new("sh");
         clear_env(&mut shell);
-        shell.env("PATH", Self::path()).env("BRAID_ENDPOINTS", self.endpoints.join(","));
+        shell.env("PATH", Self::path()).env("BRAID_ENDPOINTS", self.endpoints.join(",")).envs(self.credentials.clone());
         let output = clients::output(shell.args(["-c", line]), b"");
         let said = [output.stdout, output.stderr].concat();
         (output.status.success(), String::from_utf8_lossy(&said).into_owned())
@@ -107,7 +116,7 @@ impl BackupManual {
             name: "follow".to_owned(),
             program: "sh".into(),
             args: texts(&["-c", &format!("exec {}", lines[0])]),
-            env: vec![("PATH".to_owned(), Self::path())],
+            env: self.credentials.iter().cloned().chain([("PATH".to_owned(), Self::path())]).collect(),
             env_hidden_prefixes: texts(&HIDDEN),
             log: self.dir.path().join("follow.log"),
         })
@@ -158,9 +167,9 @@ fn start_anew(cluster: &mut TestCluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_cluster_comes_back_by_the_manual_while_its_backups_go_on() {
-    let mut cluster = TestCluster::servers(&[]);
+    let mut cluster = TestCluster::secure().with_servers(3, &[]).with_users();
     let (manual, acked, is_over) = (BackupManual::of(&cluster), Acked::default(), AtomicBool::new(false));
-    let writer = tokio::spawn(write(cluster.endpoints[0].clone(), Arc::clone(&acked)));
+    let writer = tokio::spawn(write(cluster.security.app().address(&cluster.endpoints[0]), Arc::clone(&acked)));
     // Every backup has all keys.
     wait_for("the load to run", || (acked.lock().len() > 40).then_some(()));
     let (new, keys) = thread::scope(|scope| {
@@ -187,6 +196,7 @@ async fn a_lost_cluster_comes_back_by_the_manual_while_its_backups_go_on() {
         assert!(before.iter().all(|backup| backup.revision <= revision), "{restored}");
         let server = Etcdctl::of(&cluster);
         must_match_acked(&server.json(&["get", "", "--from-key"]), &acked.lock(), revision);
+        cluster.endpoints.iter().for_each(|url| cluster.security.must_enforce_users(url));
         wait_for("the cluster to be well", || manual.run("braid admin health").0.then_some(()));
 
         // Clients are back, and so are the backups.
@@ -213,6 +223,6 @@ async fn a_lost_cluster_comes_back_by_the_manual_while_its_backups_go_on() {
         manual.says(&verify.replace("619ae9db3c334798", &first_cluster));
     }
     branch(&[&manual.dest, "--cluster", &new], &[], |server| {
-        assert_eq!(server.json(&["get", "", "--from-key"])["kvs"], keys);
+        assert_eq!(server.json(&[ROOT, "get", "", "--from-key"])["kvs"], keys);
     });
 }

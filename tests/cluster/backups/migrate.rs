@@ -7,13 +7,17 @@ use std::sync::Arc;
 use braid_control::admin::RESTORE_SECRET;
 use braid_control::pb::restoration_client::RestorationClient;
 use braid_control::pb::{LoadRestoreRequest, ReadRestoredRequest, RestorePart, RestoreProgress};
+use braid_loadtest::client::{EndpointAddress, unlimited};
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
+use braid_proto::etcd::etcdserverpb::{
+    AlarmRequest, AlarmType, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    request_op,
+};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::{RestoredChange, RestoredTxn};
-use etcd_client::{Client, PutOptions, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -21,12 +25,13 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use crate::api::etcdctl::Etcdctl;
+use crate::backups::point_in_time::put_op;
 use crate::faults::kill::counted;
+use crate::harness::certificates::CertificateDir;
 use crate::harness::clients::{self, RunningProgram};
 use crate::harness::etcd::EtcdProcess;
 use crate::harness::{TestCluster, braid, free_url, wait_for};
 use crate::operations::consistency::SAME_CRC;
-use crate::security::tls::CertificateDir;
 
 mod closed_sides;
 mod comparison;
@@ -46,18 +51,28 @@ struct MigrateRun {
     notes: tempfile::TempDir,
     /// Where it tells how far it is.
     pages: String,
+    /// The flags with the certificates for both sides, and the login.
+    credentials: Vec<String>,
 }
 
 impl MigrateRun {
     fn new(from: &str, to: &str) -> Self {
         let notes = tempfile::tempdir().expect("a temporary folder");
-        Self { from: from.to_owned(), to: to.to_owned(), notes, pages: free_url() }
+        Self { from: from.to_owned(), to: to.to_owned(), notes, pages: free_url(), credentials: Vec::new() }
+    }
+
+    /// A migration by the administrator of both sides.
+    fn between(etcd: &EtcdProcess, cluster: &TestCluster) -> Self {
+        let (from, to) = (etcd.security.admin(), cluster.security.admin());
+        let mut credentials = [from.tls_flags("from-"), to.tls_flags("to-")].concat();
+        credentials.extend(from.login().map(str::to_owned));
+        Self { credentials, ..Self::new(&etcd.url, &cluster.endpoints[0]) }
     }
 
     fn command(&self, args: &[&str]) -> Command {
         let mut command = braid();
         command.args(["migrate", args[0]]).arg(self.notes.path()).args(&args[1..]);
-        command.args(["--from", &self.from, "--to", &self.to]);
+        command.args(["--from", &self.from, "--to", &self.to]).args(&self.credentials);
         command
     }
 
@@ -201,20 +216,19 @@ struct Acked {
 }
 
 /// Puts and deletes keys until that is rejected. Returns why.
-async fn write(endpoint: String, number: usize, acked: Arc<Mutex<Acked>>) -> String {
-    let mut client = Client::connect([&endpoint], None).await.expect("a client");
-    let lease = client.lease_grant(3600, None).await.expect("a lease").id();
+async fn write(endpoint: EndpointAddress, number: usize, acked: Arc<Mutex<Acked>>) -> String {
+    let channel = endpoint.channel().await.expect("a connection");
+    let grant = LeaseGrantRequest { ttl: 3600, id: 0 };
+    let lease = LeaseClient::new(channel.clone()).lease_grant(grant).await.expect("a lease").into_inner().id;
+    let mut client = unlimited(channel);
     for round in 0.. {
         let key = |of: &str| format!("{of}/{number}/{}", round % 50);
         let value = format!("{round}").repeat(20);
-        let leased = PutOptions::new().with_lease(lease);
-        let txn = Txn::new().and_then([
-            TxnOp::put(key("a"), value.clone(), Some(leased)),
-            TxnOp::put(key("z"), value.clone(), None),
-            TxnOp::delete(key("m"), None),
-        ]);
-        let done = match client.txn(txn).await {
-            Ok(answer) => answer.header().expect("a header").revision(),
+        let delete = DeleteRangeRequest { key: key("m").into(), ..DeleteRangeRequest::default() };
+        let delete = RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) };
+        let success = vec![put_op(key("a"), &value, lease), put_op(key("z"), &value, 0), delete];
+        let done = match client.txn(TxnRequest { success, ..TxnRequest::default() }).await {
+            Ok(answer) => answer.into_inner().header.expect("a header").revision,
             Err(why) => return why.to_string(),
         };
         {
@@ -223,7 +237,7 @@ async fn write(endpoint: String, number: usize, acked: Arc<Mutex<Acked>>) -> Str
             acked.keys.remove(&key("m"));
             acked.revision = acked.revision.max(done);
         }
-        match client.put(key("m"), "once", None).await {
+        match client.put(PutRequest { key: key("m").into(), value: "once".into(), ..PutRequest::default() }).await {
             Ok(_) => _ = acked.lock().keys.insert(key("m"), "once".to_owned()),
             Err(why) => return why.to_string(),
         }
@@ -231,22 +245,21 @@ async fn write(endpoint: String, number: usize, acked: Arc<Mutex<Acked>>) -> Str
     unreachable!("it goes on until it is refused")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
-    let etcd = EtcdProcess::start();
-    let old = Etcdctl::at(&etcd.url);
+/// Migrates `etcd` under load into `cluster`, which has no processes yet, and compares both sides after the cut-over.
+async fn migrate_under_load(etcd: &EtcdProcess, cluster: TestCluster) -> (TestCluster, MigrateRun) {
+    let old = Etcdctl::with(&etcd.url, &etcd.security.admin());
     for round in 0..20 {
         old.put("before", &round.to_string());
     }
     old.lines(&["compaction", "9"]);
     let acked = Arc::new(Mutex::new(Acked::default()));
-    let writers: Vec<_> = (0..3).map(|n| tokio::spawn(write(etcd.url.clone(), n, Arc::clone(&acked)))).collect();
+    let app = etcd.security.app().address(&etcd.url);
+    let writers: Vec<_> = (0..3).map(|n| tokio::spawn(write(app.clone(), n, Arc::clone(&acked)))).collect();
     let acknowledged = || acked.lock().revision;
     wait_for("the load to run", || (acknowledged() > 300).then_some(()));
 
-    let cluster = TestCluster::split(1, 3, 1, &["--initial-split-keys", "m,z/1"], &[]);
-    let (new, endpoint) = (Etcdctl::of(&cluster), cluster.endpoints[0].clone());
-    let this = MigrateRun::new(&etcd.url, &endpoint);
+    let cluster = cluster.with_roles(1, 3, 1, &["--initial-split-keys", "m,z/1"], &[]);
+    let (new, this) = (Etcdctl::of(&cluster), MigrateRun::between(etcd, &cluster));
     this.follow("follows from revision").kill();
     let begun = acknowledged();
     wait_for("the load to go on", || (acknowledged() > begun + 100).then_some(()));
@@ -266,7 +279,9 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
         let why = writer.await.expect("it does not panic");
         assert!(why.contains("corrupt cluster"), "{why}");
     }
-    let (moved, login) = (keys(&new, &[]), this.login());
+    // This login reads the old side from here on.
+    let login = this.login();
+    let moved = keys(&new, &[]);
     assert_eq!(moved, keys(&old, &[&login]));
     let found = moved.as_array().expect("keys").len();
     let acked = std::mem::take(&mut *acked.lock());
@@ -286,6 +301,32 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
         (0..300).map(|_| running.line()).collect::<Vec<_>>()
     };
     assert_eq!(watch(&new, &[]), watch(&old, &[&login]));
+    (cluster, this)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
+    let etcd = EtcdProcess::secure();
+    let (cluster, this) = migrate_under_load(&etcd, TestCluster::secure()).await;
+    cluster.security.must_enforce_users(&this.to);
+    let (old, new) = (Etcdctl::with(&etcd.url, &etcd.security.app()), Etcdctl::of(&cluster));
+    assert!(!old.output(&["get", "a"], b"").status.success(), "it serves no application");
+
+    // Clients have not written to the new side, so the way back loses nothing.
+    let last = (keys(&new, &[]), leases(&new, &[]));
+    this.does(&["undo"]);
+    assert_eq!((keys(&old, &[]), leases(&old, &[])), last);
+    etcd.security.must_enforce_users(&etcd.url);
+    old.put("after", "1");
+    assert!(new.error(&["put", "after", "1"], b"").contains("corrupt cluster"));
+}
+
+/// Only an etcd without users can be kept in sync.
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn an_etcd_without_users_gets_the_writes_of_the_new_side_and_clients_go_back() {
+    let etcd = EtcdProcess::start();
+    let (cluster, this) = migrate_under_load(&etcd, TestCluster::empty()).await;
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
 
     // The old side is kept equal, and clients go back as they came.
     let running = this.follow("behind");

@@ -11,10 +11,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_control::pb::FollowedRequest;
 use braid_control::pb::archival_client::ArchivalClient;
+use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
+use braid_proto::etcd::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 use braid_proto::pb::FollowingBackup;
 use braid_scripts::rng::TestRng;
-use etcd_client::{Client, Txn, TxnOp};
+use etcd_client::Client;
 use parking_lot::Mutex;
 use serde_json::Value;
 
@@ -63,16 +65,23 @@ pub fn says(command: &mut Command) -> String {
 }
 
 /// Puts pairs of keys that lie in different regions, for as long as it is there.
-pub async fn write(endpoint: String, acked: Acked) {
+pub async fn write(endpoint: EndpointAddress, acked: Acked) {
     for client in 0.. {
-        let Ok(mut connected) = Client::connect([&endpoint], None).await else { continue };
+        let Ok(mut connected) = endpoint.connect().await else { continue };
         for round in 0.. {
             let (pair, value) = (round % PAIRS, format!("{client}.{round}"));
-            let puts = ["a", "z"].map(|prefix| TxnOp::put(format!("{prefix}/{pair}"), value.clone(), None));
-            let Ok(answer) = connected.txn(Txn::new().and_then(puts)).await else { break };
-            acked.lock().insert(answer.header().expect("a header").revision(), (pair, value));
+            let puts = ["a", "z"].map(|prefix| put_op(format!("{prefix}/{pair}"), &value, 0));
+            let txn = TxnRequest { success: puts.into(), ..TxnRequest::default() };
+            let Ok(answer) = connected.txn(txn).await else { break };
+            acked.lock().insert(answer.into_inner().header.expect("a header").revision, (pair, value));
         }
     }
+}
+
+/// A put in a transaction. The lease 0 means none.
+pub fn put_op(key: String, value: &str, lease: i64) -> RequestOp {
+    let put = PutRequest { key: key.into(), value: value.to_owned().into(), lease, ..PutRequest::default() };
+    RequestOp { request: Some(request_op::Request::RequestPut(put)) }
 }
 
 /// The newest revision of each backup in `dest`, the oldest first.
@@ -125,7 +134,7 @@ async fn any_moment_of_the_past_comes_back_as_clients_were_told() {
     {
         let mut cluster = TestCluster::split(1, 3, 1, &["--initial-split-keys", "m"], &[]);
         let endpoints = cluster.endpoints.join(",");
-        let writer = tokio::spawn(write(endpoints.clone(), Arc::clone(&acked)));
+        let writer = tokio::spawn(write(cluster.security.app().address(&endpoints), Arc::clone(&acked)));
         for fault in ["none", "kill", "compaction"] {
             let begun = acked.lock().len();
             wait_for("the load to run", || (acked.lock().len() > begun + 40).then_some(()));

@@ -16,9 +16,8 @@ use crate::api::etcdctl::Etcdctl;
 use crate::backups::closed::wait_until_probed;
 use crate::backups::point_in_time::{command, command_outcome, files, says};
 use crate::faults::kill::counted;
+use crate::harness::security::ROOT;
 use crate::harness::{TestCluster, free_url, must_run, spec, texts, wait_for};
-
-const ROOT: &str = "--user=root:secret";
 
 struct Sites {
     follow: ChildProcess,
@@ -29,25 +28,30 @@ struct Sites {
 }
 
 impl Sites {
-    /// Starts to follow before there is any backup.
+    /// Two processes of `braid dev`, without TLS and users.
     fn start() -> Self {
-        let primary = TestCluster::dev(&["--bcrypt-cost", "4"]);
-        let standby = TestCluster::dev(&["--initial-split-keys", "m"]);
+        Self::of(TestCluster::dev(&["--bcrypt-cost", "4"]), TestCluster::dev(&["--initial-split-keys", "m"]))
+    }
+
+    /// Starts to follow before there is any backup. That needs a certificate, but no login.
+    fn of(primary: TestCluster, standby: TestCluster) -> Self {
         let (dest, metrics) = (primary.path("backups"), free_url());
         fs::create_dir(&dest).expect("there is room");
         let args =
             ["restore", &dest, "--follow", "--endpoints", &standby.endpoints[0], "--listen-metrics-urls", &metrics];
-        let follow =
-            ChildProcess::start(spec(Path::new(&standby.path("")), "follow", texts(&args))).expect("it starts");
-        Self { follow, primary, standby, dest, metrics }
+        let mut follow = spec(Path::new(&standby.path("")), "follow", texts(&args));
+        follow.env.extend(standby.security.visitor().env());
+        Self { follow: ChildProcess::start(follow).expect("it starts"), primary, standby, dest, metrics }
     }
 
     fn back_up(&self, flags: &[&str]) {
-        says(command(&["backup", "create", &self.dest, "--endpoints", &self.primary.endpoints[0]]).args(flags));
+        let mut create = command(&["backup", "create", &self.dest, "--endpoints", &self.primary.endpoints[0]]);
+        says(create.envs(self.primary.security.admin().env()).args(flags));
     }
 
     fn restore(&self, flags: &[&str]) -> (bool, String) {
-        command_outcome(command(&["restore", &self.dest, "--endpoints", &self.standby.endpoints[0]]).args(flags))
+        let mut restore = command(&["restore", &self.dest, "--endpoints", &self.standby.endpoints[0]]);
+        command_outcome(restore.envs(self.standby.security.admin().env()).args(flags))
     }
 
     fn reaches(&mut self, revision: i64) {
@@ -153,7 +157,8 @@ impl Sites {
 
 #[test]
 fn standby_survives_kills_prune_and_a_gap_and_is_promoted_with_leases_and_users() {
-    let mut sites = Sites::start();
+    let primary = TestCluster::secure().with_servers(1, &[]).with_users();
+    let mut sites = Sites::of(primary, TestCluster::secure().with_servers(3, &["--initial-split-keys", "m"]));
     let (old, new) = (Etcdctl::of(&sites.primary), Etcdctl::of(&sites.standby));
     let lease = old.lines(&["lease", "grant", "3600"])[0].split(' ').nth(1).expect("its id").to_owned();
     old.lines(&["put", "a-leased", "1", "--lease", &lease]);
@@ -175,14 +180,14 @@ fn standby_survives_kills_prune_and_a_gap_and_is_promoted_with_leases_and_users(
     sites.matches_hash(old.revision_of("new"));
 
     // It stops at the revision of a full backup, although its own is far ahead after the restart.
-    sites.standby.process("dev").kill().expect("it can be killed");
+    sites.standby.processes.iter_mut().for_each(|server| server.kill().expect("it can be killed"));
     old.put("changed", "4");
     sites.back_up(&[]);
     sites.back_up(&["--full"]);
     let hashed = old.revision_of("changed");
     old.put("changed", "5");
     sites.back_up(&[]);
-    sites.standby.process("dev").restart().expect("it starts again");
+    sites.standby.processes.iter_mut().for_each(|server| server.restart().expect("it starts again"));
     wait_until_probed(&new);
     sites.matches_hash(hashed);
     sites.reaches(old.revision_of("changed"));
@@ -195,23 +200,22 @@ fn standby_survives_kills_prune_and_a_gap_and_is_promoted_with_leases_and_users(
 
     old.lines(&["put", "z-leased", "1", "--lease", &lease]);
     let keys = old.json(&["get", "", "--from-key"]);
-    for change in [&["user", "add", "root:secret"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
-        old.lines(change);
-    }
-    sites.back_up(&[ROOT]);
+    old.lines(&["user", "add", "late:pass"]);
+    sites.back_up(&[]);
     let (done, output) = sites.restore(&[]);
-    assert!(done && output.contains("restored 5 keys, 1 lease and 1 user"), "{output}");
-    let promoted = new.json(&[ROOT, "get", "", "--from-key"]);
+    assert!(done && output.contains("restored 5 keys, 1 lease and 3 users"), "{output}");
+    let promoted = new.json(&["get", "", "--from-key"]);
     assert_eq!(promoted["kvs"], keys["kvs"]);
     assert!(promoted["header"]["revision"].as_i64() > Some(1_000_000_000));
-    new.lines(&[ROOT, "lease", "revoke", &lease]);
-    assert_eq!(new.json(&[ROOT, "get", "", "--from-key"])["count"], 3, "both regions end the lease's keys");
+    sites.standby.endpoints.iter().for_each(|url| sites.standby.security.must_enforce_users(url));
+    new.lines(&["lease", "revoke", &lease]);
+    assert_eq!(new.json(&["get", "", "--from-key"])["count"], 3, "both regions end the lease's keys");
     assert!(sites.follow.wait(Duration::from_secs(60)).expect("it ends by itself").success());
-    let (done, output) = sites.restore(&[ROOT]);
+    let (done, output) = sites.restore(&[]);
     assert!(done && output.contains("was restored already"), "{output}");
-    old.lines(&[ROOT, "put", "later", "1"]);
-    sites.back_up(&[ROOT]);
-    let (done, output) = sites.restore(&[ROOT]);
+    old.put("later", "1");
+    sites.back_up(&[]);
+    let (done, output) = sites.restore(&[]);
     assert!(!done && output.contains("is no longer a standby"), "{output}");
 }
 

@@ -1,8 +1,10 @@
 //! A real etcd, for tests that migrate from it or compare with it.
 
+use braid_loadtest::cluster::ProcessRole;
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
 
-use super::{free_url, http_get, texts, wait_for};
+use super::security::Security;
+use super::{texts, wait_for};
 use crate::api::etcdctl::Etcdctl;
 use crate::harness::clients;
 
@@ -11,6 +13,8 @@ pub struct EtcdProcess {
     /// Where it serves clients.
     pub url: String,
     pub process: ChildProcess,
+    /// The certificates of the member and its callers.
+    pub security: Security,
     _folder: tempfile::TempDir,
 }
 
@@ -21,9 +25,20 @@ impl EtcdProcess {
     }
 
     pub fn with_flags(flags: &[&str]) -> Self {
+        Self::with_security(Security::default(), flags)
+    }
+
+    /// Starts one with [mutual TLS and users](super::security).
+    pub fn secure() -> Self {
+        let etcd = Self::with_security(Security::mutual_tls(), &[]);
+        etcd.security.enable_users(&etcd.url);
+        etcd
+    }
+
+    fn with_security(security: Security, flags: &[&str]) -> Self {
         let program = clients::etcd().path;
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let (url, peer) = (free_url(), free_url());
+        let (url, peer) = (security.free_url(), security.free_url());
         let (data, member) = (dir.path().join("data").display().to_string(), format!("n1={peer}"));
         let args = texts(&[
             "--name",
@@ -43,7 +58,8 @@ impl EtcdProcess {
             "--advertise-client-urls",
             &url,
         ]);
-        let (args, log) = ([args, texts(flags)].concat(), dir.path().join("log"));
+        let (args, log) =
+            ([args, security.issue(ProcessRole::Server, "n1"), texts(flags)].concat(), dir.path().join("log"));
         let spec = ProcessSpec {
             name: "etcd".to_owned(),
             program,
@@ -53,8 +69,8 @@ impl EtcdProcess {
             log,
         };
         let process = ChildProcess::start(spec).expect("etcd starts");
-        wait_for("etcd to be healthy", || (http_get(&url, "/health").ok()?.0 == 200).then_some(()));
-        Self { url, process, _folder: dir }
+        wait_for("etcd to be healthy", || (security.visitor().http_get(&url, "/health").ok()?.0 == 200).then_some(()));
+        Self { url, process, security, _folder: dir }
     }
 
     /// Kills it and starts it again, which makes it the leader of its own cluster once more.
@@ -62,7 +78,7 @@ impl EtcdProcess {
         self.process.kill().expect("it can be killed");
         self.process.restart().expect("it starts again");
         wait_for("etcd to answer again", || {
-            let output = Etcdctl::at(&self.url).output(&["get", "a"], b"");
+            let output = Etcdctl::with(&self.url, &self.security.app()).output(&["get", "a"], b"");
             // etcd checks the login only once it has a leader.
             (output.status.success() || String::from_utf8_lossy(&output.stderr).contains("user name is empty"))
                 .then_some(())

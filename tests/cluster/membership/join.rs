@@ -1,7 +1,9 @@
-//! Stores and proxies join three servers with one command each.
+//! Stores and proxies join three servers with one command each, which names their certificates.
+
+use braid_loadtest::cluster::ProcessRole;
 
 use crate::faults::kill::wait_fully_replicated;
-use crate::harness::{TestCluster, free_url, stop, texts, wait_for};
+use crate::harness::{TestCluster, stop, texts, wait_for};
 
 fn stores(cluster: &TestCluster) -> Vec<serde_json::Value> {
     let listed = cluster.admin_output(&["store", "list", "--output", "json"]);
@@ -11,22 +13,22 @@ fn stores(cluster: &TestCluster) -> Vec<serde_json::Value> {
 
 #[test]
 fn a_store_needs_a_name_a_folder_and_the_address_of_any_server() {
-    let mut cluster = TestCluster::servers(&[]);
+    let mut cluster = TestCluster::secure().with_servers(3, &[]).with_users();
     wait_fully_replicated(&cluster, 1);
     let servers = ["n1", "n2", "n3"].map(|name| cluster.metrics_of(name));
     // At least one of them names a server that does not lead placement.
     for (name, server) in [("disk4", &servers[0]), ("disk5", &servers[1])] {
         let dir = cluster.path(name);
-        cluster.spawn(name, texts(&["store", "--name", name, "--data-dir", &dir, "--placement-endpoints", server]));
+        let args = texts(&["store", "--name", name, "--data-dir", &dir, "--placement-endpoints", server]);
+        cluster.spawn(name, [args, cluster.security.issue(ProcessRole::Store, name)].concat());
     }
-    let client = free_url();
-    cluster.spawn(
-        "x1",
-        texts(&["proxy", "--name", "x1", "--placement-endpoints", &servers[0], "--listen-client-urls", &client]),
-    );
+    let client = cluster.security.free_url();
+    let args = texts(&["proxy", "--name", "x1", "--placement-endpoints", &servers[0], "--listen-client-urls", &client]);
+    cluster.spawn("x1", [args, cluster.security.issue(ProcessRole::Proxy, "x1")].concat());
     cluster.endpoints = vec![client];
     cluster.wait_healthy();
     cluster.wait_stores(5);
+    cluster.security.must_enforce_users(&cluster.endpoints[0]);
     let contacts = cluster.path("disk4/contacts");
     wait_for("the store to know all servers", || {
         (std::fs::read_to_string(&contacts).ok()?.matches("member ").count() == 3).then_some(())

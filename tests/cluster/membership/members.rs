@@ -3,7 +3,6 @@
 use std::fs;
 use std::process::Command;
 
-use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::judges::durability::KeyLayout;
 use braid_loadtest::process::ChildProcess;
 use braid_loadtest::writer::{SteadyWriter, WriterPlan};
@@ -40,7 +39,8 @@ pub fn id_of(etcdctl: &Etcdctl, name: &str) -> String {
 
 /// `member add`, and a server that is started with what it prints.
 pub fn add(cluster: &mut TestCluster, name: &str) {
-    let (etcdctl, peer) = (Etcdctl::at(&cluster.endpoints[0]), free_url());
+    let (etcdctl, peer) =
+        (Etcdctl::with(&cluster.endpoints[0], &cluster.security.admin()), cluster.security.free_url());
     let said = etcdctl.lines(&["member", "add", name, &format!("--peer-urls={peer}")]);
     let setting = |key: &str| -> String {
         let line = said.iter().find_map(|line| line.strip_prefix(key)).unwrap_or_else(|| panic!("{key}: {said:?}"));
@@ -53,9 +53,9 @@ pub fn add(cluster: &mut TestCluster, name: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load() {
-    let mut cluster = TestCluster::servers_of(1, &["--initial-regions", "4"]);
-    let etcdctl = Etcdctl::at(&cluster.endpoints[0]);
-    let first: EndpointAddress = cluster.endpoints[0].parse().expect("a URL of ours");
+    let mut cluster = TestCluster::secure().with_servers(1, &["--initial-regions", "4"]).with_users();
+    let etcdctl = Etcdctl::of(&cluster);
+    let first = cluster.security.app().address(&cluster.endpoints[0]);
     let layout = KeyLayout { prefixes: prefixes(), keys: 80, value_bytes: 100 };
     let mut writer = SteadyWriter::start(WriterPlan { clients: 4, layout, ..WriterPlan::new(vec![first]) })
         .await
@@ -65,6 +65,7 @@ async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load(
     for (name, copies) in [("n2", 2), ("n3", 3)] {
         add(&mut cluster, name);
         wait_copies(&cluster, copies);
+        cluster.security.must_enforce_users(&cluster.endpoints[copies - 1]);
         writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {name}: {error:#}"));
     }
     cluster.admin(&["scheduler", "pause", "repair"]);

@@ -4,6 +4,10 @@
 use std::fs;
 
 use braid_loadtest::process::ChildProcess;
+use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use futures::stream::{self, StreamExt as _};
 use serde_json::Value;
 
 use crate::api::etcdctl::Etcdctl;
@@ -24,12 +28,17 @@ fn keys() -> Vec<(String, String)> {
     prefixes().iter().map(|prefix| (format!("{prefix}key"), format!("of {prefix}"))).collect()
 }
 
-/// Puts the keys, and waits until `endpoint` and every replica have them.
-fn fill(cluster: &TestCluster, endpoint: &str) {
-    let (all, one) = (Etcdctl::of(cluster), Etcdctl::at(endpoint));
+/// The application at the first endpoint, which is the one that survives.
+fn client(cluster: &TestCluster) -> Etcdctl {
+    Etcdctl::with(&cluster.endpoints[0], &cluster.security.app())
+}
+
+/// Puts the keys, and waits until the first endpoint and every replica have them.
+fn fill(cluster: &TestCluster) {
+    let (all, one) = (Etcdctl::of(cluster), client(cluster));
     keys().iter().for_each(|(key, value)| all.put(key, value));
     for (key, value) in keys() {
-        wait_for(&format!("{key} at {endpoint}"), || {
+        wait_for(&format!("{key} at the first endpoint"), || {
             let got = one.output(&["get", &key, "--consistency=s", "--print-value-only"], b"");
             (String::from_utf8_lossy(&got.stdout).trim_end() == value).then_some(())
         });
@@ -41,8 +50,8 @@ fn fill(cluster: &TestCluster, endpoint: &str) {
 }
 
 /// Every key that was acknowledged is there.
-fn check(endpoint: &str) {
-    let etcdctl = Etcdctl::at(endpoint);
+fn check(cluster: &TestCluster) {
+    let etcdctl = client(cluster);
     for (key, value) in keys() {
         assert_eq!(etcdctl.lines(&["get", &key, "--print-value-only"]), [value], "{key}");
     }
@@ -76,14 +85,21 @@ fn recover(cluster: &TestCluster, lost: &str) -> Value {
 
 /// A client that has seen `revision` is told that its watch cannot resume.
 #[track_caller]
-fn must_be_compacted(endpoint: &str, revision: i64) {
+fn must_be_compacted(cluster: &TestCluster, revision: i64) {
     let resumed = async {
-        let mut client = etcd_client::Client::connect([endpoint], None).await.expect("a connection");
-        let options = etcd_client::WatchOptions::new().with_all_keys().with_start_revision(revision + 1);
-        let mut watch = client.watch("", Some(options)).await.expect("a stream");
+        let channel = cluster.security.app().address(&cluster.endpoints[0]).channel().await.expect("a connection");
+        let all_keys = WatchCreateRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            start_revision: revision + 1,
+            ..Default::default()
+        };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(all_keys)) };
+        let requests = stream::iter([create]).chain(stream::pending());
+        let mut watch = WatchClient::new(channel).watch(requests).await.expect("a stream").into_inner();
         while let Some(response) = watch.message().await.expect("a response") {
-            if response.canceled() {
-                return response.compact_revision();
+            if response.canceled {
+                return response.compact_revision;
             }
         }
         0
@@ -106,19 +122,19 @@ fn accepted_loss_of_the_only_replica_ends_watches_and_the_backup_chain() {
     fs::write(cluster.path("n1/store/ACCEPT-LOSS"), "").expect("it can be written");
     cluster.process("n1").restart().expect("it starts again");
     cluster.wait_healthy();
-    must_be_compacted(&url, seen);
+    must_be_compacted(&cluster, seen);
     wait_for("the note to go", || fs::metadata(cluster.path("n1/store/WRITES-LOST")).err());
     assert!(create().expect("text").contains("everything, up to"));
 }
 
 #[test]
 fn one_of_three_servers_brings_everything_back() {
-    let mut cluster = TestCluster::servers(&["--initial-regions", &REGIONS.to_string()]);
+    let mut cluster = TestCluster::secure().with_servers(3, &["--initial-regions", &REGIONS.to_string()]).with_users();
     wait_fully_replicated(&cluster, REGIONS);
-    let left = cluster.endpoints[0].clone();
-    fill(&cluster, &left);
-    let revision = |endpoint: &str| Etcdctl::at(endpoint).json(&["get", "x"])["header"]["revision"].as_i64();
-    let before = revision(&left).expect("a revision");
+    let left = client(&cluster);
+    fill(&cluster);
+    let revision = || left.json(&["get", "x"])["header"]["revision"].as_i64();
+    let before = revision().expect("a revision");
     let mut lost: Vec<ChildProcess> = cluster.processes.drain(1..).collect();
     lost.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
     cluster.endpoints.truncate(1);
@@ -127,10 +143,11 @@ fn one_of_three_servers_brings_everything_back() {
     wait_for("n1 to lead placement", || cluster.admin_output(&["status"]).status.success().then_some(()));
     let recovery = recover(&cluster, "n2,n3");
     assert_eq!(recovery["regions"].as_array().map(Vec::len), Some(REGIONS), "{recovery}");
-    check(&left);
-    assert!(revision(&left).expect("a revision") > before, "no revision is given twice");
-    must_be_compacted(&left, before);
-    Etcdctl::at(&left).put("after", "v");
+    check(&cluster);
+    assert!(revision().expect("a revision") > before, "no revision is given twice");
+    must_be_compacted(&cluster, before);
+    left.put("after", "v");
+    cluster.security.must_enforce_users(&cluster.endpoints[0]);
 
     // The flag stays in the unit file.
     cluster.process("n1").kill().expect("it can be killed");
@@ -139,7 +156,7 @@ fn one_of_three_servers_brings_everything_back() {
     assert!(
         cluster.process("n1").log_tail(200).contains("--force-new-cluster has already been applied and is ignored")
     );
-    check(&left);
+    check(&cluster);
 
     // Both are back together, with their directories: as many as were a majority once.
     lost.iter_mut().for_each(|process| process.restart().expect("it starts again"));
@@ -148,14 +165,15 @@ fn one_of_three_servers_brings_everything_back() {
         let log = process.log_tail(40);
         assert!(log.contains("removed from the cluster") || log.contains("was permanently removed"), "{log}");
     }
-    check(&left);
+    check(&cluster);
 
     for name in ["n4", "n5"] {
         add(&mut cluster, name);
     }
     wait_copies(&cluster, 3);
-    check(&left);
+    check(&cluster);
     assert_eq!(Etcdctl::of(&cluster).lines(&["get", "after", "--print-value-only"]), ["v"]);
+    cluster.security.must_enforce_users(&cluster.endpoints[2]);
 }
 
 /// One server is down, so the majority needs the server with the flag.
@@ -220,7 +238,7 @@ fn placement_has_regions_go_on_without_two_of_three_stores() {
     let mut cluster = TestCluster::split(1, 3, 1, &["--initial-regions", &REGIONS.to_string()], &[]);
     wait_fully_replicated(&cluster, REGIONS);
     let proxy = cluster.endpoints[0].clone();
-    fill(&cluster, &proxy);
+    fill(&cluster);
     wait_for("placement to have heard every store", || {
         let said = cluster.admin_rejects(&["recover", "--yes"]);
         assert!(said.contains("no store is known to be lost") || said.contains("try again in a moment"), "{said}");
@@ -250,8 +268,8 @@ fn placement_has_regions_go_on_without_two_of_three_stores() {
 
     let seen = Etcdctl::at(&proxy).json(&["endpoint", "status"])[0]["Status"]["header"]["revision"].as_i64();
     recover(&cluster, "store-2,store-3");
-    check(&proxy);
-    must_be_compacted(&proxy, seen.expect("a revision"));
+    check(&cluster);
+    must_be_compacted(&cluster, seen.expect("a revision"));
     // A majority of what the regions had is back.
     for name in ["store-2", "store-3"] {
         cluster.process(name).restart().expect("it starts again");
@@ -265,5 +283,5 @@ fn placement_has_regions_go_on_without_two_of_three_stores() {
         cluster.process(name).restart().expect("it starts again");
     }
     wait_copies(&cluster, 3);
-    check(&proxy);
+    check(&cluster);
 }

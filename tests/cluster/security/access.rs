@@ -24,9 +24,9 @@ use tonic::codegen::Service as _;
 use tonic::codegen::http::{Request, Version};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::harness::certificates::CertificateDir;
 use crate::harness::clients::output;
 use crate::harness::{ClusterPermit, acquire_permit, http_get, must_run, spec, texts, wait_for};
-use crate::security::tls::CertificateDir;
 
 mod grpc_c_core;
 mod http_paths;

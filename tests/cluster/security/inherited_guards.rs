@@ -16,9 +16,10 @@ use tonic::transport::Endpoint;
 
 use crate::api::etcdctl::Etcdctl;
 use crate::backups::point_in_time::clear_env;
+use crate::harness::certificates::CertificateDir;
 use crate::harness::clients::{kill_group, output, spawn};
 use crate::harness::{TestCluster, acquire_permit, free_url, must_run, run, spec, stop, texts, wait_for};
-use crate::security::tls::{CertificateDir, curl};
+use crate::security::tls::curl;
 
 const SECURITY: &str = include_str!("../../../docs/operations/security.md");
 const GROWING: &str = include_str!("../../../docs/operations/growing.md");

@@ -4,8 +4,8 @@ use braid_proto::pb::FetchCredentialRequest;
 use braid_proto::pb::credentials_client::CredentialsClient;
 use tonic::transport::Endpoint;
 
-use super::tls::CertificateDir;
 use crate::api::etcdctl::Etcdctl;
+use crate::harness::certificates::CertificateDir;
 use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT, free_url, must_run, run, texts, wait_for};
 use crate::upgrade::fixtures::{self, ROOT, upgrade};
 

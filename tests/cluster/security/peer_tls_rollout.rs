@@ -3,9 +3,9 @@
 use braid_loadtest::process::ChildProcess;
 
 use crate::api::etcdctl::Etcdctl;
+use crate::harness::certificates::CertificateDir;
 use crate::harness::{TestCluster, stop};
 use crate::membership::addresses::value_of;
-use crate::security::tls::CertificateDir;
 
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 const OPTIONAL: &str = "--peer-tls-optional";

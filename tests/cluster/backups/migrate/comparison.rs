@@ -1,5 +1,7 @@
 //! The cut-over compares both sides, and refuses to go on if they differ.
 
+use etcd_client::{Client, Txn, TxnOp};
+
 use super::*;
 
 /// Gives the new side these keys, as created at `revision`, in place of what etcd has at that revision.

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Command;
 
 use super::browser::Browser;
+use crate::harness::certificates::CertificateDir;
 use crate::harness::clients::output;
 use crate::harness::{TestCluster, cases, free_url, must_run, texts, wait_for};
-use crate::security::tls::CertificateDir;
 
 const SECRET: &str = "the secret value";
 
