@@ -29,6 +29,11 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Go builds the etcd that the tests compare with.
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/compat/go.mod
+          cache: false
       - run: make ${{ matrix.target }} MINUTES=60
       - name: Keep each test's duration
         if: ${{ !cancelled() }}

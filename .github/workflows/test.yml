@@ -30,10 +30,15 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Go builds the etcd that the tests compare with.
+      - uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/compat/go.mod
+          cache: false
       - uses: actions/cache@v4
         with:
           path: ~/.cache/braid
-          key: test-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/*.sh', '.github/workflows/test.yml') }}
+          key: test-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/*.sh', 'tests/compat/go.mod', '.github/workflows/test.yml') }}
       # The cache has those of an earlier run.
       - run: rm -rf ~/.cache/braid/ci/target/nextest
       - run: .ci/run

@@ -1,6 +1,4 @@
-//! The differential runner against models with planted bugs, and against a real etcd.
-
-use std::time::Duration;
+//! The differential runner against models with planted bugs.
 
 use braid_judges::differential::{
     Agreement, DifferentialPlan, DifferentialSession, FailingProgram, ProgramTarget, TargetLimits, run,
@@ -8,10 +6,7 @@ use braid_judges::differential::{
 use braid_judges::model::{Dialect, EtcdModel};
 use braid_judges::programs::ProgramShape;
 use braid_judges::{KvOpRequest, KvOpResponse};
-use braid_loadtest::client::EndpointAddress;
-use braid_loadtest::cluster::{Binary, ClusterSetup, ProcessCluster};
 use braid_loadtest::differential::PREFIX;
-use braid_loadtest::differential::server::ServerTarget;
 use braid_proto::etcd::etcdserverpb::response_op::Response;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
 use bytes::Bytes;
@@ -194,23 +189,4 @@ async fn a_store_that_holds_keys_is_left_alone() {
     let mut sessions = [session];
     run(&plan(500), &mut sessions, |_| ()).await.unwrap().unwrap_or_else(|failure| panic!("{failure}"));
     assert!(sessions[0].target().get(b"mine").is_some());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn etcd_answers_as_the_model_does() {
-    let binary = Binary::find_etcd().expect("an etcd to compare the model with: `make setup` gets one");
-    let dir = tempfile::tempdir().unwrap();
-    // The test kills nothing, so the data need not be on disk.
-    let setup = ClusterSetup { members: 1, flags: vec!["--unsafe-no-fsync".into()], ..ClusterSetup::default() };
-    let mut cluster = ProcessCluster::start(&binary, &setup, dir.path()).unwrap();
-    cluster.ready(Duration::from_secs(60)).await.unwrap();
-    let endpoints: Vec<EndpointAddress> = cluster.endpoints();
-    for prefix in [Bytes::new(), PREFIX] {
-        let server = ServerTarget::connect(&endpoints).await.unwrap();
-        let session = DifferentialSession::open("etcd", server, Dialect::OldEtcd, limits(prefix)).await.unwrap();
-        assert!(session.has_leases());
-        let agreement = run(&plan(3_000), &mut [session], |_| ()).await.unwrap();
-        let agreement = agreement.unwrap_or_else(|failure| panic!("{failure}"));
-        println!("seed {SEED}: {} requests agree", agreement.requests);
-    }
 }

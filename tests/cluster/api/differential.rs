@@ -1,13 +1,14 @@
 //! Random programs against braid, every answer compared with a model of etcd's semantics, revisions included: on one, on
 //! three and on sixteen regions that are split meanwhile, led elsewhere and merged. Half of the programs are the same ones in
 //! every run, the others new ones: a failure prints their seed. They are too small for what a region alone does not do at once,
-//! so some servers do less at once.
+//! so some servers do less at once. A real etcd has to answer as the model does, too.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use braid_loadtest::client::EndpointAddress;
+use braid_loadtest::differential::PREFIX;
 use braid_loadtest::differential::server::ServerTarget;
 use braid_loadtest::differential::split::Splitter;
 use braid_loadtest::judges::differential::{DifferentialPlan, DifferentialSession, TargetLimits, run};
@@ -18,7 +19,8 @@ use bytes::Bytes;
 use etcd_client::{Client, Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp, TxnOpResponse};
 
 use crate::harness::aged_database::{TINY_LEVELS, age, compare_replicas};
-use crate::harness::{NO_FAILOVER, TestCluster, run as run_braid, wait_for};
+use crate::harness::etcd::EtcdProcess;
+use crate::harness::{NO_FAILOVER, TestCluster, http_get, run as run_braid, wait_for};
 
 /// Fifteen of the keys that programs use.
 const SIXTEEN: &str = "a/,a/a,a0,b,bb,c,c/2,d,f,k,m,p,s,x,\\xff";
@@ -164,6 +166,36 @@ async fn responses_match_on_every_request_path() {
 async fn regions_that_are_cut_moved_and_merged_answer_as_etcd_does_whichever_way_a_request_takes() {
     let flags = &["--stores", "3", "--split-keys", "a0,c,k", "--keys-at-once", "3"];
     judge(&Case { flags, regions: 4, splits: 24, reshapes: true }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcd_answers_as_the_model_does() {
+    const SEED: u64 = 20_261;
+    // The test kills nothing, so the data need not be on disk.
+    let etcd = EtcdProcess::reference(&["--unsafe-no-fsync"]);
+    let (_, versions) = http_get(&etcd.url, "/version").expect("a response");
+    let is_old = ["3.4.", "3.5.", "3.6."].iter().any(|old| versions.contains(&format!(r#""etcdserver":"{old}"#)));
+    let dialect = if is_old { Dialect::OldEtcd } else { Dialect::Etcd };
+    let endpoints: [EndpointAddress; 1] = [etcd.url.parse().expect("a URL of ours")];
+    for prefix in [Bytes::new(), PREFIX] {
+        let server = ServerTarget::connect(&endpoints).await.expect("etcd is reachable");
+        let limits = TargetLimits { prefix, compactions: true };
+        let session = DifferentialSession::open("etcd", server, dialect, limits).await.expect("an empty store");
+        assert!(session.has_leases());
+        let shape = ProgramShape {
+            length: 40,
+            dialect: Dialect::Etcd,
+            unknown_sorts: !is_old,
+            leases: true,
+            compactions: true,
+            physical: true,
+            serializable: true,
+        };
+        let plan = DifferentialPlan { seed: SEED, first: 0, requests: 3_000, shape };
+        let outcome = run(&plan, &mut [session], |_| ()).await.expect("the store can be used");
+        let agreement = outcome.unwrap_or_else(|failure| panic!("{failure}"));
+        println!("seed {SEED}: {} requests agree", agreement.requests);
+    }
 }
 
 /// If all values below `a/` are x, a nested transaction asks that again and deletes them; otherwise `failed` is written. Returns

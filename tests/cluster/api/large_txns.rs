@@ -102,7 +102,7 @@ async fn run(url: &str) -> (Vec<TxnResponse>, Vec<Event>) {
 async fn large_transactions_match_etcd() {
     // The events fit into this memory only while they are encoded.
     let own = ["--stores", "1", "--split-keys", "k2,k45", "--request-memory-bytes=32MiB"];
-    let (cluster, etcd) = (TestCluster::dev(&[&LIMITS[..], &own].concat()), EtcdProcess::with_flags(&LIMITS));
+    let (cluster, etcd) = (TestCluster::dev(&[&LIMITS[..], &own].concat()), EtcdProcess::reference(&LIMITS));
     let (expected, expected_events) = run(&etcd.url).await;
     let (responses, events) = run(&cluster.endpoints[0]).await;
     for (at, (response, expected)) in responses.iter().zip(&expected).enumerate() {

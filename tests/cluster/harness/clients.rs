@@ -3,12 +3,14 @@
 
 use std::io::{BufRead as _, BufReader, ErrorKind, Read, Write as _};
 use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use braid_loadtest::cluster::Binary;
+use braid_loadtest::cluster::{Binary, System};
+use braid_loadtest::judges::seeds;
 use braid_loadtest::process::wait_within;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
@@ -20,10 +22,31 @@ const QUIET: Duration = Duration::from_millis(300);
 /// How to get the programs that tests run.
 pub const TOOLS: &str = "`make setup` gets what tests need, and tells cargo where it is";
 
-/// An etcd and what comes with it, to compare braid with.
+/// The etcd in PATH, or else that of `make setup`: release 3.5.1 with its etcdutl, like many that users migrate from.
 #[track_caller]
 pub fn etcd() -> Binary {
-    Binary::find_etcd().unwrap_or_else(|why| panic!("{why}. {TOOLS}"))
+    announce(Binary::find_etcd().unwrap_or_else(|why| panic!("{why}. {TOOLS}")))
+}
+
+/// The etcd that braid is compared with: release 3.7, which braid announces. `make setup` builds it if Go is installed. Otherwise
+/// `make test` takes [`etcd`], and `make test-all` fails.
+#[track_caller]
+pub fn reference_etcd() -> Binary {
+    let home_cache = || Path::new(&std::env::var_os("HOME").unwrap_or_default()).join(".cache/braid");
+    let path = std::env::var_os("BRAID_CACHE").map_or_else(home_cache, PathBuf::from).join("etcd-3.7/etcd");
+    match Binary::new(System::Etcd, path) {
+        Ok(binary) => announce(binary),
+        Err(why) if seeds::count(0, 1) == 1 => {
+            panic!("{why}: the long tests need etcd 3.7. Install Go, and run `make setup`")
+        }
+        Err(_) => etcd(),
+    }
+}
+
+/// Names the etcd in the test's output.
+fn announce(etcd: Binary) -> Binary {
+    println!("{} at {}", etcd.version().expect("etcd has a version"), etcd.path.display());
+    etcd
 }
 
 /// Runs a program to its end, with `input` on its stdin.

@@ -1,6 +1,6 @@
 //! A real etcd, for tests that migrate from it or compare with it.
 
-use braid_loadtest::cluster::ProcessRole;
+use braid_loadtest::cluster::{Binary, ProcessRole};
 use braid_loadtest::process::{ChildProcess, ProcessSpec};
 
 use super::security::Security;
@@ -19,24 +19,24 @@ pub struct EtcdProcess {
 }
 
 impl EtcdProcess {
-    /// Starts it.
+    /// Starts [`clients::etcd`].
     pub fn start() -> Self {
-        Self::with_flags(&[])
+        Self::of(clients::etcd(), Security::default(), &[])
     }
 
-    pub fn with_flags(flags: &[&str]) -> Self {
-        Self::with_security(Security::default(), flags)
+    /// Starts [`clients::reference_etcd`] with `flags`.
+    pub fn reference(flags: &[&str]) -> Self {
+        Self::of(clients::reference_etcd(), Security::default(), flags)
     }
 
-    /// Starts one with [mutual TLS and users](super::security).
+    /// Starts [`clients::reference_etcd`] with [mutual TLS and users](super::security).
     pub fn secure() -> Self {
-        let etcd = Self::with_security(Security::mutual_tls(), &[]);
+        let etcd = Self::of(clients::reference_etcd(), Security::mutual_tls(), &[]);
         etcd.security.enable_users(&etcd.url);
         etcd
     }
 
-    fn with_security(security: Security, flags: &[&str]) -> Self {
-        let program = clients::etcd().path;
+    fn of(binary: Binary, security: Security, flags: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let (url, peer) = (security.free_url(), security.free_url());
         let (data, member) = (dir.path().join("data").display().to_string(), format!("n1={peer}"));
@@ -62,7 +62,7 @@ impl EtcdProcess {
             ([args, security.issue(ProcessRole::Server, "n1"), texts(flags)].concat(), dir.path().join("log"));
         let spec = ProcessSpec {
             name: "etcd".to_owned(),
-            program,
+            program: binary.path,
             args,
             env: Vec::new(),
             env_hidden_prefixes: Vec::new(),

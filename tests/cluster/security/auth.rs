@@ -162,7 +162,7 @@ fn every_cluster_port_answers_and_root_learns_who_is_missing_without_a_leader() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_and_braid_answer_random_requests_of_users_alike() {
-    let binary = clients::etcd();
+    let binary = clients::reference_etcd();
     let ours = TestCluster::dev(&CHEAP);
     let dir = tempfile::tempdir().expect("a temporary folder");
     let flags = [&["--unsafe-no-fsync"][..], &CHEAP].concat().into_iter().map(str::to_owned).collect();
