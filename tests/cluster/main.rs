@@ -61,6 +61,8 @@
 //! - `upgrade::commands`: `braid admin upgrade`, and how a pending cluster version is shown.
 //! - `upgrade::fixtures`: the data directories of every release open with all their data and state.
 //!
+//! `make test` runs only the tests that `docs/testing.md` names for a claim, and `make test-all` all of them.
+//!
 //! Clusters start on free loopback ports below the range of outgoing connections, so that a killed process finds its
 //! port free when it comes back. Few clusters run at a time: they share the machine's few cores.
 

@@ -26,6 +26,8 @@ use crate::harness::{NO_FAILOVER, TestCluster, http_get, run as run_braid, wait_
 const SIXTEEN: &str = "a/,a/a,a0,b,bb,c,c/2,d,f,k,m,p,s,x,\\xff";
 /// Requests of each seed.
 const REQUESTS: u64 = 1_000;
+/// The same in `make test`, for the cases that merge no regions.
+const REQUESTS_SHORT: u64 = 300;
 
 struct Case {
     flags: &'static [&'static str],
@@ -99,10 +101,11 @@ async fn judge(case: &Case) {
     age(&cluster);
     let known = case.regions as u64 + if case.reshapes { 100 } else { 0 };
     let new = seeds::first();
+    let requests = if case.reshapes { REQUESTS } else { seeds::count(REQUESTS_SHORT, REQUESTS) };
     let endpoints: Vec<EndpointAddress> =
         cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let mut server = ServerTarget::connect(&endpoints).await.expect("the cluster is reachable");
-    let splitter = Splitter::start(&endpoints[0], new, case.splits, 2 * REQUESTS, uncut_keys()).await;
+    let splitter = Splitter::start(&endpoints[0], new, case.splits, 2 * requests, uncut_keys()).await;
     server.split_with(splitter.expect("the cluster is reachable"));
     let limits = TargetLimits { prefix: Bytes::new(), compactions: true };
     let mut sessions =
@@ -119,10 +122,10 @@ async fn judge(case: &Case) {
             serializable: true,
         };
         println!("seed {seed}");
-        let plan = DifferentialPlan { seed, first: 0, requests: REQUESTS, shape };
+        let plan = DifferentialPlan { seed, first: 0, requests, shape };
         let outcome = run(&plan, &mut sessions, |_| ()).await.expect("the store can be used");
         let agreement = outcome.unwrap_or_else(|failure| panic!("{failure}"));
-        assert!(agreement.requests >= REQUESTS, "{agreement:?}");
+        assert!(agreement.requests >= requests, "{agreement:?}");
     }
 
     let splits = sessions[0].target().take_splitter().expect("it was given").finish().await.expect("it ends");

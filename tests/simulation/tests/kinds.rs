@@ -7,7 +7,7 @@ use braid_simulation::{run, subprocess};
 
 /// A fault that one flood in ten shows escapes so many with a chance of 3 %.
 const FLOODS: u64 = 34;
-/// The other cheap kinds, and how many seeds of each `make test` runs. `make test-all` runs three times as many.
+/// The other cheap kinds, and how many seeds of each the short form runs. `make test-all` runs three times as many.
 const CHEAP_KINDS: [(&str, u64); 10] = [
     ("mixed", 6),
     ("permissions", 4),
