@@ -18,18 +18,23 @@ use crate::admin::AdminEndpoint;
 use crate::client::EndpointAddress;
 use crate::disk::{Medium, MountedDisk};
 use crate::metrics;
-use crate::process::{ChildProcess, ProcessSpec, free_port};
+use crate::process::{ChildProcess, free_port};
 use crate::relay::Relays;
 use crate::resources;
 
 mod binary;
+mod cgroup;
 mod command_line;
+mod launcher;
 mod role;
 mod secure;
 mod stores;
 
 pub use binary::{Binary, System, progress_flag};
+pub use cgroup::MemoryCgroup;
 pub use command_line::MemberCommandLine;
+use launcher::Launcher;
+pub use launcher::RunningCommand;
 pub use role::ProcessRole;
 
 /// How to set up a cluster, except for its location.
@@ -65,10 +70,11 @@ pub struct ClusterSetup {
     pub users: usize,
     /// Each member's data is on a small disk of its own, `<its folder>/disk`.
     pub disks: Option<Medium>,
-    /// Each member's port for other processes. With these, the directory may hold a cluster that had the same ones, which then continues.
+    /// The peer port of each member but the proxies. With these, the directory may hold a cluster that had the same ones, which then
+    /// continues.
     pub peer_ports: Option<Vec<u16>>,
-    /// The directory of the control group that each member starts in, if any.
-    pub groups: Vec<PathBuf>,
+    /// The memory limit of each process, including its page cache. Needs root.
+    pub memory_bytes: Option<u64>,
     /// The output of each process goes to `<name>.log` in this directory, instead of its own.
     pub logs: Option<PathBuf>,
 }
@@ -93,7 +99,7 @@ impl Default for ClusterSetup {
             users: 0,
             disks: None,
             peer_ports: None,
-            groups: Vec::new(),
+            memory_bytes: None,
             logs: None,
         }
     }
@@ -134,9 +140,16 @@ impl ClusterSetup {
         flags
     }
 
-    /// The file for the output of a process of the cluster in `dir`.
-    fn log(&self, dir: &Path, name: &str) -> PathBuf {
-        self.logs.as_ref().map_or_else(|| dir.join(name).join("log"), |logs| logs.join(format!("{name}.log")))
+    /// The port at which each member listens for other processes. A proxy does not use its port.
+    fn listening_ports(&self, roles: &[(ProcessRole, String)]) -> anyhow::Result<Vec<u16>> {
+        let mut given = self.peer_ports.as_ref().map(|ports| ports.iter().copied());
+        let port = |(role, name): &(ProcessRole, String)| match &mut given {
+            Some(given) if *role != ProcessRole::Proxy => {
+                given.next().with_context(|| format!("{name} has no peer port"))
+            }
+            _ => free_port(),
+        };
+        roles.iter().map(port).collect()
     }
 }
 
@@ -150,6 +163,8 @@ pub struct MemberProcess {
     pub client: EndpointAddress,
     pub data_dir: PathBuf,
     pub process: ChildProcess,
+    /// Dropped after `process`, because only an empty control group can be removed.
+    pub limit: Option<MemoryCgroup>,
 }
 
 /// A running cluster. Its members are killed when it is dropped; its files stay.
@@ -165,19 +180,11 @@ pub struct ProcessCluster {
     pub stores: Vec<MemberProcess>,
     /// Relays between the members, if requested.
     pub relays: Option<Relays>,
-    origin: Box<ClusterOrigin>,
+    launcher: Box<Launcher>,
     /// Users that still have to be created, besides the one that loadtest uses; none if clients need not log in.
     lacks_users: Option<usize>,
     /// The disk of each member with data, by its number, if requested. They are dropped after the processes that use them.
     pub disks: BTreeMap<usize, MountedDisk>,
-}
-
-/// What a cluster was started with. Stores that join later need it too.
-#[derive(Debug)]
-struct ClusterOrigin {
-    binary: Binary,
-    setup: ClusterSetup,
-    dir: PathBuf,
 }
 
 impl ProcessCluster {
@@ -187,9 +194,8 @@ impl ProcessCluster {
         let may_separate = binary.system == System::Braid && !setup.secure;
         ensure!(!setup.separate_roles || may_separate, "separate roles can only be started for braid without TLS");
         let roles = setup.roles();
-        let ports = || roles.iter().map(|_| free_port()).collect::<anyhow::Result<Vec<u16>>>();
-        let (clients, listening) = (ports()?, setup.peer_ports.clone().map_or_else(ports, Ok)?);
-        ensure!(listening.len() == roles.len(), "{} members cannot have {} ports", roles.len(), listening.len());
+        let clients = roles.iter().map(|_| free_port()).collect::<anyhow::Result<Vec<u16>>>()?;
+        let listening = setup.listening_ports(&roles)?;
         ensure!(!setup.secure || setup.stores == 0, "extra stores can only be started without TLS");
         let (tls, secure) = setup.secure.then(|| secure::certificates(dir)).transpose()?.unzip();
         let url = |port| if setup.secure { format!("https://127.0.0.1:{port}") } else { url(port) };
@@ -200,14 +206,12 @@ impl ProcessCluster {
             placement.map(|((_, name), port)| (url(*port), format!("{name}={}", url(*port)))).unzip();
         let cluster = cluster.join(",");
         let token = dir.file_name().unwrap_or(OsStr::new("cluster")).to_string_lossy().into_owned();
+        let launcher = Box::new(Launcher { binary: binary.clone(), setup: setup.clone(), dir: dir.to_owned() });
         // In this order, so that no process is left on a disk that is removed if the start fails.
         let mut disks = BTreeMap::new();
         let mut members = Vec::new();
         for (number, (role, name)) in roles.into_iter().enumerate() {
-            let home = dir.join(&name);
-            if setup.peer_ports.is_none() || !home.is_dir() {
-                fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
-            }
+            let home = launcher.create_home(&name)?;
             let data_dir = match setup.disks {
                 Some(medium) if role != ProcessRole::Proxy => {
                     disks.insert(number, MountedDisk::mount(&home.join("disk"), medium)?);
@@ -227,24 +231,12 @@ impl ProcessCluster {
                 placement: &peers,
                 quota_bytes: Some(setup.quota_bytes),
             };
-            let flags = setup.flags_of(role, &cluster, &token);
-            let spec = ProcessSpec {
-                name: format!("{} {name}", binary.system),
-                program: binary.path.clone(),
-                args: [line.args(binary.system), flags, secure.clone().unwrap_or_default()].concat(),
-                env: setup.env.clone(),
-                env_hidden_prefixes: vec!["ETCD_".into(), "BRAID_".into()],
-                log: setup.log(dir, &name),
-            };
-            let process = ChildProcess::start(match setup.groups.get(number) {
-                Some(group) => spec.in_group(group),
-                None => spec,
-            })?;
-            let client = match &tls {
-                Some(tls) => EndpointAddress::secure(client, Arc::clone(tls)),
+            let flags = [setup.flags_of(role, &cluster, &token), secure.clone().unwrap_or_default()].concat();
+            let endpoint = match &tls {
+                Some(tls) => EndpointAddress::secure(client.clone(), Arc::clone(tls)),
                 None => client.parse().map_err(anyhow::Error::msg)?,
             };
-            members.push(MemberProcess { name, role, client, data_dir, process });
+            members.push(launcher.start_member(line, flags, endpoint)?);
         }
         let mut cluster = Self {
             system: binary.system,
@@ -253,7 +245,7 @@ impl ProcessCluster {
             stores: Vec::new(),
             relays,
             disks,
-            origin: Box::new(ClusterOrigin { binary: binary.clone(), setup: setup.clone(), dir: dir.to_owned() }),
+            launcher,
             lacks_users: setup.secure.then_some(setup.users),
         };
         for _ in 0..setup.stores {
@@ -283,12 +275,24 @@ impl ProcessCluster {
 
     /// Fails if a process has exited.
     pub fn check(&mut self) -> anyhow::Result<()> {
-        self.members.iter_mut().chain(&mut self.stores).try_for_each(|member| member.process.check_running())
+        self.processes_mut().try_for_each(|member| member.process.check_running())
+    }
+
+    /// Starts a command of braid with the endpoints of the cluster. `name` is that of its log.
+    pub fn start_command(&self, name: &str, args: &[&str]) -> anyhow::Result<RunningCommand> {
+        let endpoints = self.endpoints().iter().map(EndpointAddress::url).collect::<Vec<_>>().join(",");
+        let line = args.iter().copied().chain(["--endpoints", &endpoints]).map(str::to_owned);
+        self.launcher.start_command(name, line.collect())
     }
 
     /// The members, and then the extra stores.
     pub fn processes(&self) -> impl Iterator<Item = &MemberProcess> {
         self.members.iter().chain(&self.stores)
+    }
+
+    /// The same as [`Self::processes`], to stop or restart them.
+    pub fn processes_mut(&mut self) -> impl Iterator<Item = &mut MemberProcess> {
+        self.members.iter_mut().chain(&mut self.stores)
     }
 
     /// braid's admin service at the first member.

@@ -189,7 +189,7 @@ async fn run_braid(binary: &Binary, words: &[&str], dir: &Path, endpoints: &[End
 /// Servers that have exited, or have logged a broken invariant.
 fn server_failures(cluster: &mut ProcessCluster) -> anyhow::Result<Vec<String>> {
     let mut troubles = Vec::new();
-    for process in cluster.members.iter_mut().chain(&mut cluster.stores).map(|member| &mut member.process) {
+    for process in cluster.processes_mut().map(|member| &mut member.process) {
         troubles.extend(logs::of_process(process)?.into_iter().map(|violation| violation.text));
         if let Some(status) = process.exit_status()? {
             troubles.push(format!("{} has exited ({status}); {}", process.spec().name, process.log_tail(10)));

@@ -7,7 +7,7 @@
 //! | fill a cluster, read it back | `dataset` (Kubernetes-like objects), `keys` (numbered keys), `loader`, `verify`; `backup` for `braid restore` |
 //! | measure | `measure` has the names of all measurements; `workload` and `runner` for operations, `watch`, `lease`; `report` |
 //! | measure two systems side by side | `compare` |
-//! | run clusters | `process` (start, kill, pause), `cluster` (three members of one type) |
+//! | run clusters | `process` (start, kill, pause), `cluster` (every local cluster, with its logs and memory limits) |
 //! | record what clients see, for a judge | `serializability`, `writer`, `differential`, `faults::watch_churn` (watches) |
 //! | break a cluster meanwhile | `faults`, with `relay` (blocks traffic), `disk` (fills disks), `wait_times` (how long clients waited) |
 //! | run measurements that need their own cluster | `scale` (more stores, moves; `admin` requests them), `lifecycle`, `overload`, `overwrite`, `control_plane` (Kubernetes), `juicefs` |

@@ -1,6 +1,6 @@
 //! A cluster grows, heals and shrinks under a light load: what clients notice, and what each phase costs.
 //!
-//! 1. `servers` starts the cluster in a directory, which may hold one from an earlier run.
+//! 1. `servers` starts the cluster in a directory, which may hold one from an earlier run (`manifest`).
 //! 2. `objects` loads whatever keys are missing.
 //! 3. `traffic` runs while `phase` performs each [`LifecyclePhase`]. A failed phase does not stop the run. The same traffic goes to a
 //!    control cluster, which shares only the machine.
@@ -18,6 +18,7 @@ use crate::cluster::{Binary, ClusterSetup};
 
 mod backup;
 mod ledger;
+mod manifest;
 mod objects;
 mod phase;
 mod report;
@@ -28,6 +29,7 @@ mod standby;
 mod traffic;
 
 use ledger::WriteLedger;
+use manifest::ClusterManifest;
 pub use objects::DataShape;
 use objects::ObjectGenerator;
 pub use phase::LifecyclePhase;
@@ -79,16 +81,17 @@ pub async fn run(
     on_row: &dyn Fn(&PhaseResult),
 ) -> anyhow::Result<()> {
     let standby_directory = &directory.join("standby");
-    let servers = LifecycleCluster::start(binary, plan, directory).await?;
-    (report.version, report.shape) = (binary.version()?, servers.manifest.shape);
+    let manifest = ClusterManifest::open(directory, plan.shape)?;
+    (report.version, report.shape) = (binary.version()?, manifest.shape);
     let phases = LifecyclePhase::select(plan.phases.as_deref(), report.shape.replicas)?;
     let (restores, only_restores) = (phases.contains(&LifecyclePhase::Restore), phases == [LifecyclePhase::Restore]);
     ensure!(
-        only_restores || !servers.manifest.needs_restore,
+        only_restores || !manifest.needs_restore,
         "the last restore did not succeed: repeat it with --phases restore"
     );
-    let has_backup = phases.contains(&LifecyclePhase::Backup) || servers.manifest.backed_up.is_some();
+    let has_backup = phases.contains(&LifecyclePhase::Backup) || manifest.backed_up.is_some();
     ensure!(has_backup || !restores, "--phases: restore needs backup");
+    let servers = LifecycleCluster::start(binary, plan, directory, manifest).await?;
     let mut run =
         LifecycleRun { plan, servers, standby_directory, objects: ObjectGenerator::new(report.shape), report, on_row };
     let must_load = (run.servers.manifest.loaded_regions.len() as u64) < run.report.shape.regions;
@@ -100,7 +103,8 @@ pub async fn run(
             // Without a restart, the schedulers would move regions because of the load's rates.
             run.servers.shut_down().await?;
             drop(run.servers);
-            run.servers = LifecycleCluster::start(binary, plan, directory).await?;
+            let manifest = ClusterManifest::open(directory, plan.shape)?;
+            run.servers = LifecycleCluster::start(binary, plan, directory, manifest).await?;
         }
         run.phases(binary, &phases).await?;
     }

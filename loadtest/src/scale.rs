@@ -2,7 +2,6 @@
 //!
 //! | To | Module |
 //! |---|---|
-//! | limit a process's memory | `cgroup` |
 //! | give every thread a core of its own, in slow motion | `dilation` |
 //! | load a data set, distributed over all regions | `fill` |
 //! | run a steady load and measure any part of it | `foreground` |
@@ -14,7 +13,6 @@
 //! | measure splits, leadership transfers, moves and a rebalance | `moves` |
 
 pub mod balance;
-pub mod cgroup;
 pub mod dilation;
 pub mod fill;
 pub mod foreground;

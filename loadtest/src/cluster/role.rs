@@ -30,7 +30,7 @@ impl ProcessRole {
     }
 
     /// The name of a process, counted from 1 within its role.
-    pub(super) fn name(self, number: usize) -> String {
+    pub fn name(self, number: usize) -> String {
         match self {
             Self::Server => format!("n{number}"),
             _ => format!("{}-{number}", self.command()),

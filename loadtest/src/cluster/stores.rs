@@ -1,16 +1,13 @@
 //! The extra stores of a local cluster: starting them, and waiting until placement has them.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
-use super::{
-    Binary, ClusterOrigin, ClusterSetup, MemberCommandLine, MemberProcess, ProcessCluster, ProcessRole, System, url,
-};
-use crate::process::{ChildProcess, ProcessSpec, free_port};
+use super::{Binary, ClusterSetup, MemberCommandLine, ProcessCluster, ProcessRole, System, url};
+use crate::process::free_port;
 
 /// How long the processes may take to start.
 const READY: Duration = Duration::from_secs(120);
@@ -47,16 +44,19 @@ impl ProcessCluster {
 
     /// Starts one more extra store, and returns its name.
     pub fn add_store(&mut self) -> anyhow::Result<String> {
-        let ClusterOrigin { binary, setup, dir } = &*self.origin;
-        ensure!(binary.system == System::Braid, "only braid has extra stores");
         let role = ProcessRole::Store;
         let name = role.name(self.processes().filter(|member| member.role == role).count() + 1);
-        let home = dir.join(&name);
-        fs::create_dir(&home).with_context(|| format!("cannot create the directory {}", home.display()))?;
-        let (data_dir, listen) = (home.join("data"), url(free_port()?));
+        self.start_store(&name, free_port()?)?;
+        Ok(name)
+    }
+
+    /// Starts an extra store at this port. With `ClusterSetup::peer_ports`, it may be a store of an earlier run.
+    pub fn start_store(&mut self, name: &str, port: u16) -> anyhow::Result<()> {
+        ensure!(self.system == System::Braid, "only braid has extra stores");
+        let (data_dir, listen) = (self.launcher.create_home(name)?.join("data"), url(port));
         let line = MemberCommandLine {
-            role,
-            name: &name,
+            role: ProcessRole::Store,
+            name,
             data_dir: &data_dir,
             client: &listen,
             listen: &listen,
@@ -64,16 +64,9 @@ impl ProcessCluster {
             placement: &self.peers,
             quota_bytes: None,
         };
-        let process = ChildProcess::start(ProcessSpec {
-            name: format!("braid {name}"),
-            program: binary.path.clone(),
-            args: [line.args(binary.system), setup.store_flags.clone()].concat(),
-            env: setup.env.clone(),
-            env_hidden_prefixes: vec!["BRAID_".into()],
-            log: setup.log(dir, &name),
-        })?;
         let client = listen.parse().map_err(anyhow::Error::msg)?;
-        self.stores.push(MemberProcess { name: name.clone(), role, client, data_dir, process });
-        Ok(name)
+        let store = self.launcher.start_member(line, self.launcher.setup.store_flags.clone(), client)?;
+        self.stores.push(store);
+        Ok(())
     }
 }

@@ -16,8 +16,9 @@ use super::backup::{self, remove_directory};
 use super::ledger::WriteLedger;
 use super::objects::ObjectGenerator;
 use super::report::StandbyResult;
-use super::servers::{LifecycleCluster, RunningCommand};
+use super::servers::LifecycleCluster;
 use super::traffic::LifecycleTraffic;
+use crate::cluster::RunningCommand;
 use crate::histogram::Latencies;
 use crate::resources::written_bytes;
 

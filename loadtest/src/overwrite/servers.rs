@@ -12,10 +12,9 @@ use super::OverwritePlan;
 use super::records::PREFIX;
 use super::traffic::STUCK;
 use crate::client::{prefix_end, range};
-use crate::cluster::{Binary, ClusterSetup, ProcessCluster, System};
+use crate::cluster::{Binary, ClusterSetup, MemoryCgroup, ProcessCluster, System};
 use crate::metrics::ScrapedMetrics;
 use crate::resources::{self, CpuTimes};
-use crate::scale::cgroup::{MemoryCgroup, ROOT};
 
 /// How long the metrics pages may take.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,8 +23,6 @@ const EXIT: Duration = Duration::from_secs(1);
 
 pub(super) struct OverwriteCluster {
     pub cluster: ProcessCluster,
-    /// After `cluster`, because a group can only be removed once its process has exited.
-    limits: Vec<MemoryCgroup>,
     /// The latest that could be read.
     history: HistoryMetrics,
 }
@@ -61,13 +58,11 @@ impl OverwriteCluster {
     ) -> anyhow::Result<Self> {
         // Pages that an earlier run has left in the cache would not count against the limit.
         resources::evict(dir)?;
-        let limit = |number| Some(MemoryCgroup::new(Path::new(ROOT), &format!("n{number}"), plan.memory_bytes?));
-        let limits = (1..=plan.servers).filter_map(limit).collect::<anyhow::Result<Vec<_>>>()?;
         let mut setup = ClusterSetup {
             members: plan.servers,
             flags: vec!["--auto-compaction-retention".to_owned(), plan.retention.clone()],
             peer_ports: Some(peer_ports),
-            groups: limits.iter().map(|limit| limit.dir().to_owned()).collect(),
+            memory_bytes: plan.memory_bytes,
             ..ClusterSetup::default()
         };
         if binary.system == System::Braid {
@@ -76,7 +71,7 @@ impl OverwriteCluster {
             setup.flags.extend(plan.flags.iter().cloned());
         }
         let cluster = ProcessCluster::start(binary, &setup, dir)?;
-        let mut servers = Self { cluster, limits, history: HistoryMetrics::default() };
+        let mut servers = Self { cluster, history: HistoryMetrics::default() };
         servers.cluster.ready(STUCK).await?;
         Ok(servers)
     }
@@ -94,13 +89,14 @@ impl OverwriteCluster {
             System::Etcd => "member/snap",
         };
         let kv = self.cluster.members.iter().map(|member| resources::disk_bytes(&member.data_dir.join(kv)));
+        let limits = self.cluster.members.iter().filter_map(|member| member.limit.as_ref());
         Ok(ResourceSample {
             at: Instant::now(),
             cpu: CpuTimes::read(&pids)?,
             written_bytes: each(resources::bytes_to_disk).sum::<anyhow::Result<u64>>()?,
             read_bytes: each(resources::bytes_from_disk).sum::<anyhow::Result<u64>>()?,
             resident_bytes: most(each(resources::resident_bytes))?.unwrap_or(0),
-            memory_bytes: most(self.limits.iter().map(MemoryCgroup::used_bytes))?,
+            memory_bytes: most(limits.map(MemoryCgroup::used_bytes))?,
             kv_bytes: kv.sum::<anyhow::Result<u64>>()?,
             disk_bytes: self.cluster.disk_bytes()?,
             history: self.update_history().await?,

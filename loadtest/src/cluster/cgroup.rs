@@ -3,15 +3,19 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
 /// Where control groups are mounted.
-pub const ROOT: &str = "/sys/fs/cgroup";
+pub(super) const ROOT: &str = "/sys/fs/cgroup";
 /// How long the kernel may need after a process has exited.
 const FORGET: Duration = Duration::from_secs(5);
+
+/// Numbers the groups of this process, because two clusters have members with the same names.
+static GROUPS_CREATED: AtomicU32 = AtomicU32::new(0);
 
 /// A control group with a limit. A process must start in it (see `ProcessSpec::in_group`), and exit before this is dropped.
 #[derive(Debug)]
@@ -28,7 +32,7 @@ enum CgroupVersion {
 
 impl MemoryCgroup {
     /// A new group under `root`.
-    pub fn new(root: &Path, name: &str, bytes: u64) -> anyhow::Result<Self> {
+    pub(super) fn new(root: &Path, name: &str, bytes: u64) -> anyhow::Result<Self> {
         let advice = "a memory limit needs root, and control groups with the memory controller";
         let one = root.join("memory");
         let (parent, version) = if one.join("memory.limit_in_bytes").is_file() {
@@ -41,7 +45,8 @@ impl MemoryCgroup {
                 .with_context(|| format!("cannot let groups under {} limit memory: {advice}", root.display()))?;
             (root.to_owned(), CgroupVersion::Two)
         };
-        let dir = parent.join(format!("loadtest-{}-{name}", std::process::id()));
+        let number = GROUPS_CREATED.fetch_add(1, Ordering::Relaxed);
+        let dir = parent.join(format!("loadtest-{}-{number}-{name}", std::process::id()));
         fs::create_dir(&dir).with_context(|| format!("cannot create the control group {}: {advice}", dir.display()))?;
         let group = Self { dir, version };
         let (limit, swap) = match version {
@@ -57,7 +62,7 @@ impl MemoryCgroup {
     }
 
     /// The directory of the group.
-    pub fn dir(&self) -> &Path {
+    pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
 
