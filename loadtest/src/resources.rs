@@ -101,7 +101,7 @@ pub async fn until_quiet(servers: &[u32]) -> anyhow::Result<CpuTimes> {
 }
 
 /// Id, name and CPU time of every thread of a process. Threads that end meanwhile are skipped.
-pub(crate) fn thread_times(pid: u32) -> anyhow::Result<Vec<(u32, String, Duration)>> {
+fn thread_times(pid: u32) -> anyhow::Result<Vec<(u32, String, Duration)>> {
     let times = read(pid, Process::tasks)?.flatten().filter_map(|thread| {
         let stat = thread.stat().ok()?;
         // Ticks (10 ms) are coarse for a single thread; nanoseconds are better if the kernel counts them.

@@ -7,8 +7,7 @@
 //! | run a steady load and measure any part of it | `foreground` |
 //! | measure how long puts in one region are interrupted | `probe` |
 //! | wait until a cluster is balanced, and count what moved | `balance` |
-//! | count what the processes do | `usage` (with TCP segments by `sockets`) |
-//! | load placement with stores that only report | `simulated_stores` |
+//! | sum up what the processes do | `usage` |
 //! | measure what more stores gain and cost | `growth` |
 //! | measure splits, leadership transfers, moves and a rebalance | `moves` |
 
@@ -19,8 +18,6 @@ pub mod foreground;
 pub mod growth;
 pub mod moves;
 pub mod probe;
-mod simulated_stores;
-mod sockets;
 pub mod usage;
 
 /// Ends early with an error if the user interrupts or the system asks to stop, so that everything is cleaned up.

@@ -1,18 +1,16 @@
 //! Measures what more stores gain, and what they cost. Each [`GrowthPart`] starts clusters of its own, and yields a [`GrowthRow`] for each number of
 //! stores and each load: the figures that have goals, and the counts that explain them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use braid_proto::key::user_key;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use tempfile::TempDir;
-use tokio::time::Instant;
 
-use super::balance::{self, RebalanceReport, ReplicaLayout};
-use super::usage::{ActivityBaseline, ClusterActivity};
+use super::balance::RebalanceReport;
+use super::usage::ClusterActivity;
 use crate::cluster::{Binary, ClusterSetup, ProcessCluster};
 use crate::keys::{Distribution, KeySpace};
 use crate::loader::Loader;
@@ -22,14 +20,10 @@ use crate::runner;
 use crate::workload::Workload;
 
 pub mod chart;
-mod cost;
-mod idle;
 mod join_trial;
 mod joining;
-mod placement;
 mod scaling;
 pub mod table;
-mod watch;
 
 pub use scaling::{ModelConditions, ScalingLoad, ScalingPlan};
 
@@ -37,8 +31,6 @@ pub use scaling::{ModelConditions, ScalingLoad, ScalingPlan};
 const FIRST_STORES: usize = 3;
 /// Transactions in flight while the keys are written.
 const FILLERS: usize = 8;
-/// Regions for each store that are enough for an even balance.
-const REGIONS_MOVED: u64 = 8;
 /// Settings for clusters that are balanced while they are empty.
 const QUICK_MOVES: [(&str, &str); 4] = [
     ("operators-max", "256"),
@@ -57,14 +49,6 @@ pub enum GrowthPart {
     Joining,
     /// The same from one region: at 70 %
     Uncapped,
-    /// CPU of all roles for an operation: 3,6,12,24 stores with 64 regions each
-    Cost,
-    /// Requests to the sequencer for a watched put: 3,12 stores with 4 regions each
-    Watch,
-    /// Messages of an idle store: 24,100 stores with 8 regions each
-    Idle,
-    /// Changes of the placement leader: 1000 simulated stores with 100 regions each
-    Placement,
 }
 
 /// The parameters of the measurement. Sizes that are not given depend on the part.
@@ -103,10 +87,6 @@ pub struct GrowthPlan {
     pub store_flags: Vec<String>,
     /// Makes keys and values repeatable.
     pub seed: u64,
-    /// Each cluster leaves its logs in a new directory below this one.
-    pub logs: Option<PathBuf>,
-    /// Whether a line is printed every few seconds while stores join.
-    pub traces: bool,
 }
 
 /// The results of one part with one number of stores.
@@ -135,8 +115,6 @@ pub struct GrowthRow {
 /// The capacity of the first stores.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct InitialCapacity {
-    /// Always 0: CPU is not limited. Kept for readers of the JSON.
-    pub percent: f64,
     /// Puts per second.
     pub bears: f64,
 }
@@ -146,7 +124,7 @@ pub struct InitialCapacity {
 pub struct LoadResult {
     /// The results of the clients.
     pub report: RunReport,
-    /// The operations that `usage` has paid for, including those that ended after the report's window.
+    /// The operations that `usage` has paid for.
     pub operations: f64,
     /// What the cluster has done.
     #[serde(flatten)]
@@ -176,11 +154,6 @@ pub struct GrowthBench<'a> {
 }
 
 impl GrowthPart {
-    /// Whether [`chart`] can draw it.
-    pub fn has_chart(self) -> bool {
-        matches!(self, Self::Scaling | Self::Joining | Self::Uncapped)
-    }
-
     fn is_dilated(self) -> bool {
         self == Self::Scaling
     }
@@ -203,16 +176,12 @@ impl GrowthPlan {
             ensure!(stores.is_sorted_by(|a, b| a < b), "--stores: the numbers must grow, as in 3,6,9");
             ensure!(stores[0] >= 3, "--stores: there are 3 replicas, so begin with at least 3 stores");
             ensure!(!self.cells(part).is_empty(), "--stores: {} needs a number above 3, as in 3,6", part.name());
-            ensure!(
-                part != GrowthPart::Cost || self.workloads.iter().flatten().all(|load| load.plain_workload().is_some()),
-                "--workloads: cost measures only put, get and create"
-            );
             if part.is_dilated() {
                 stores.iter().try_for_each(|&stores| scaling::check(self, stores))?;
             }
             let regions = self.regions(part, most);
             ensure!(
-                regions > 0 && (regions <= self.keys.count || part == GrowthPart::Placement || part.is_dilated()),
+                regions > 0 && (regions <= self.keys.count || part.is_dilated()),
                 "--regions: from 1 to the number of keys, but {} would have {regions}",
                 part.name()
             );
@@ -223,10 +192,7 @@ impl GrowthPlan {
     fn stores(&self, part: GrowthPart) -> Vec<usize> {
         self.stores.clone().unwrap_or_else(|| match part {
             GrowthPart::Joining | GrowthPart::Uncapped => vec![6],
-            GrowthPart::Scaling | GrowthPart::Cost => vec![3, 6, 12, 24],
-            GrowthPart::Watch => vec![3, 12],
-            GrowthPart::Idle => vec![24, 100],
-            GrowthPart::Placement => vec![1_000],
+            GrowthPart::Scaling => vec![3, 6, 12, 24],
         })
     }
 
@@ -236,7 +202,7 @@ impl GrowthPlan {
         let usual: &[f64] = match part {
             GrowthPart::Joining => &[50.0, 70.0, 120.0],
             GrowthPart::Uncapped => &[70.0],
-            _ => return stores.map(|stores| (stores, None)).collect(),
+            GrowthPart::Scaling => return stores.map(|stores| (stores, None)).collect(),
         };
         let (grown, shares) = (stores.filter(|&stores| stores > FIRST_STORES), self.shares.as_deref().unwrap_or(usual));
         grown.flat_map(|stores| shares.iter().map(move |&share| (stores, Some(share)))).collect()
@@ -246,11 +212,8 @@ impl GrowthPlan {
         let stores = stores as u64;
         self.regions.unwrap_or(match part {
             GrowthPart::Uncapped => 1,
-            GrowthPart::Cost => 64 * stores,
             GrowthPart::Scaling => 24 * stores,
-            GrowthPart::Joining | GrowthPart::Watch => 4 * stores,
-            GrowthPart::Idle => 8 * stores,
-            GrowthPart::Placement => 100 * stores,
+            GrowthPart::Joining => 4 * stores,
         })
     }
 
@@ -287,17 +250,6 @@ impl GrowthPlan {
         bar.finish_and_clear();
         Ok(())
     }
-
-    async fn measure(&self, cluster: &mut ProcessCluster, load: runner::RunPlan) -> anyhow::Result<LoadResult> {
-        // A separate run, so that the cluster's work is counted from the end of the warm-up.
-        if !self.warmup.is_zero() {
-            generate(runner::RunPlan { duration: self.warmup, seed: !self.seed, ..load.clone() }).await?;
-        }
-        let meter = ActivityBaseline::start(cluster).await?;
-        let report = generate(load).await;
-        let usage = meter.stop(cluster).await?;
-        Ok(LoadResult::new(report?, usage))
-    }
 }
 
 impl GrowthRow {
@@ -332,16 +284,6 @@ impl GrowthRow {
 }
 
 impl LoadResult {
-    fn new(report: RunReport, usage: ClusterActivity) -> Self {
-        let in_flight = if report.rate.is_none() { report.clients } else { 0 };
-        Self { operations: (report.operations + in_flight as u64).max(1) as f64, report, usage }
-    }
-
-    fn named(mut self, name: &str) -> Self {
-        name.clone_into(&mut self.report.workload);
-        self
-    }
-
     /// One of the usage's counts, for an operation.
     fn each(&self, count: &str) -> Option<f64> {
         self.usage.counts.get(count).map(|&count| count as f64 / self.operations)
@@ -386,78 +328,25 @@ impl GrowthBench<'_> {
             (GrowthPart::Joining | GrowthPart::Uncapped, _) => joining::capacity(self, part).await?,
             _ => 0.0,
         };
-        let cap = InitialCapacity { percent: 0.0, bears };
+        let cap = InitialCapacity { bears };
         for (stores, share_percent) in self.plan.cells(part) {
             let row = GrowthRow { share_percent, cap, ..GrowthRow::new(part, stores, RebalanceReport::default()) };
             let label = row.label();
             eprintln!("{}: starting {label}", part.name());
-            let row = match part {
-                GrowthPart::Scaling => {
-                    scaling::run(self, part, stores, tell).await.with_context(|| format!("with {label}"))?;
-                    continue;
-                }
-                GrowthPart::Joining | GrowthPart::Uncapped => joining::run(self, row).await,
-                GrowthPart::Cost => cost::run(self, stores).await,
-                GrowthPart::Watch => watch::run(self, stores).await,
-                GrowthPart::Idle => idle::run(self, stores).await,
-                GrowthPart::Placement => placement::run(self, stores).await,
+            let measured = match part {
+                GrowthPart::Scaling => scaling::run(self, part, stores, tell).await,
+                GrowthPart::Joining | GrowthPart::Uncapped => joining::run(self, row).await.map(&mut *tell),
             };
-            tell(row.with_context(|| format!("with {label}"))?);
+            measured.with_context(|| format!("with {label}"))?;
         }
         Ok(())
     }
 
     /// Bound in this order, the cluster is dropped before its directory.
-    async fn start(self, mut setup: ClusterSetup) -> anyhow::Result<(TempDir, ProcessCluster)> {
+    async fn start(self, setup: ClusterSetup) -> anyhow::Result<(TempDir, ProcessCluster)> {
         let dir = tempfile::tempdir_in(self.dir)?;
-        if let Some(all) = &self.plan.logs {
-            let logs = std::fs::create_dir_all(all).and_then(|()| TempDir::with_prefix_in("cluster-", all));
-            let logs = logs.with_context(|| format!("--logs: cannot create a directory in {}", all.display()))?.keep();
-            eprintln!("the logs are in {}", logs.display());
-            setup.logs = Some(logs);
-        }
         let cluster = ProcessCluster::start_with_stores(self.binary, &setup, dir.path()).await?;
         Ok((dir, cluster))
-    }
-
-    /// A balanced cluster whose regions stay as they are, and the beginning of its row.
-    async fn start_balanced(
-        self,
-        part: GrowthPart,
-        stores: usize,
-    ) -> anyhow::Result<(TempDir, ProcessCluster, GrowthRow)> {
-        let plan = self.plan;
-        let regions = plan.regions(part, stores);
-        // The first regions are all on three stores. Moving thousands takes minutes, so fewer are moved, and split where they are then.
-        let moved = REGIONS_MOVED * stores as u64;
-        let pieces = if regions.is_multiple_of(moved) { regions / moved } else { 1 };
-        let (dir, mut cluster) = self.start(plan.setup(stores, regions / pieces)).await?;
-        let mut admin = cluster.admin().await?;
-        admin.set(&QUICK_MOVES).await?;
-        let (before, counted) = (ReplicaLayout::read(&mut admin).await?, admin.balance().await?);
-        let bar = progress::timing(&format!("balancing {stores} stores"), plan.balance_timeout);
-        let rebalanced =
-            balance::wait(&mut cluster, &before, &counted, Instant::now(), plan.balance_timeout, &bar).await;
-        bar.finish_and_clear();
-        cluster.check()?;
-        let mut row = GrowthRow::new(part, stores, RebalanceReport::default());
-        match rebalanced {
-            Ok(rebalanced) => row.rebalanced = rebalanced,
-            Err(error) => {
-                row.notes.push(format!("{error:#}"));
-                row.add_absolute("measured although not balanced after, s", plan.balance_timeout.as_secs_f64());
-            }
-        }
-        admin.pause_schedulers(true).await?;
-        let bar = progress::counting("splitting", regions - regions / pieces);
-        // From the last key down: the left half keeps its leader, but the right one has to elect one before it can be split again.
-        for cut in (1..regions).rev().filter(|cut| !cut.is_multiple_of(pieces)) {
-            admin.split(user_key(&plan.keys.key(plan.keys.count * cut / regions))).await?;
-            bar.inc(1);
-        }
-        bar.finish_and_clear();
-        row.notes.extend((pieces > 1).then(|| format!("then split into {regions} regions")));
-        Ok((dir, cluster, row))
     }
 }
 

@@ -1,5 +1,4 @@
-//! The benchmark of growth at a tiny size: its counters exist, time dilation works, it follows a store that joins, and
-//! placement accepts its simulated stores.
+//! The benchmark of growth at a tiny size: time dilation works, and puts are counted while a store joins.
 
 use std::time::Duration;
 
@@ -23,7 +22,6 @@ fn plan(stores: usize) -> GrowthPlan {
             keys_per_store: None,
             rate: 200.0,
             idle: Duration::ZERO,
-            one_leader_per_copyset: false,
         },
         bears: Some(50.0),
         placements: 1,
@@ -38,8 +36,6 @@ fn plan(stores: usize) -> GrowthPlan {
         settled: Duration::ZERO,
         store_flags: Vec::new(),
         seed: 1,
-        logs: None,
-        traces: false,
     }
 }
 
@@ -52,31 +48,11 @@ fn run(parts: &[GrowthPart], plan: &GrowthPlan) -> Vec<GrowthRow> {
     rows
 }
 
-fn measure(parts: &[GrowthPart], stores: usize) -> Vec<GrowthRow> {
-    let rows = run(parts, &plan(stores));
-    assert_eq!(rows.len(), parts.len());
-    rows
-}
-
-#[test]
-fn puts_show_in_every_count() {
-    for row in measure(&[GrowthPart::Cost, GrowthPart::Watch], 3) {
-        let usage = &row.measured[0].usage;
-        assert!(usage.counts.values().all(|count| *count > 0) && usage.busiest_threads.len() == 3, "{row:?}");
-        assert_eq!(usage.applied_entries.len(), 3, "{row:?}");
-    }
-}
-
 #[test]
 fn puts_are_counted_while_a_store_joins() {
-    let row = measure(&[GrowthPart::Joining], 4).remove(0);
+    let [row]: [GrowthRow; 1] = run(&[GrowthPart::Joining], &plan(4)).try_into().unwrap();
     let puts = row.figures.iter().find(|figure| figure.name.starts_with("puts since")).unwrap();
     assert!(puts.value > 0.0 && row.rebalanced.replicas.len() == 4, "{row:?}");
-}
-
-#[test]
-fn simulated_stores_report_to_each_new_leader() {
-    assert_eq!(measure(&[GrowthPart::Placement], 3)[0].measured.len(), 3);
 }
 
 #[test]

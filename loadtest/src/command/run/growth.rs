@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use anyhow::ensure;
 use clap::Args;
 
 use super::cluster_args::{StartClusterArgs, seconds};
@@ -18,14 +17,12 @@ const DILATED_KEYS_PER_STORE: u64 = 2_400;
 
 /// Shown by `run growth --help`.
 const AFTER: &str = "Time dilation needs x86-64, a C compiler (`cc`) and a dynamically linked braid.
-TCP segments are counted with `ss`.
 
 Examples:
   loadtest run growth --chart scaling.svg
   loadtest run growth --stores 3,24 --workloads put,watched-put --rounds 3
   loadtest run growth --stores 3,24 --workloads get,put --dilation 240
-  loadtest run growth --parts joining --shares 70 --trace
-  loadtest run growth --parts cost,watch --stores 3,12 --rounds 3";
+  loadtest run growth --parts joining --shares 70";
 
 /// Flags of `run growth`.
 #[derive(Debug, Args)]
@@ -45,15 +42,9 @@ pub struct GrowthArgs {
     /// Number of rounds; the summary shows medians and ranges
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Draw the first of the parts scaling, joining and uncapped into this SVG file
+    /// Draw the first part into this SVG file
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
-    /// Print a line every three seconds while stores join
-    #[arg(long)]
-    trace: bool,
-    /// Keep server logs here, in one subdirectory per cluster
-    #[arg(long, value_name = "DIR")]
-    logs: Option<PathBuf>,
     /// Scaling: the servers' clocks run slower by this times the number of stores; less for puts at a fixed rate
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     dilation_per_store: u16,
@@ -69,9 +60,6 @@ pub struct GrowthArgs {
     /// Scaling: how long the cluster is idle before its sockets are counted, on the servers' clocks
     #[arg(long, value_name = "S", default_value_t = 150.0)]
     idle_seconds: f64,
-    /// Scaling: one store leads all regions of a copyset [default: each of its stores leads a third]
-    #[arg(long)]
-    one_leader_per_copyset: bool,
     /// Joining: capacity of three stores, in puts per second [default: measured in each round]
     #[arg(long, value_name = "N")]
     bears: Option<f64>,
@@ -84,10 +72,10 @@ pub struct GrowthArgs {
     /// Value size in bytes
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
-    /// Scaling, cost: workloads to measure [default: all but idle for scaling, put,get for cost]
+    /// Scaling: workloads to measure [default: all but idle]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     workloads: Option<Vec<ScalingLoad>>,
-    /// Clients for each store, each with one operation in flight [default: 256 for scaling, but 128 creates; 64 for cost; else 128]
+    /// Clients for each store, each with one operation in flight [default: 256 for scaling, but 128 creates; else 128]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     clients_per_store: Option<u16>,
     /// Threads of the load generator [default: one for each CPU]
@@ -112,7 +100,6 @@ impl GrowthArgs {
         let (binary, dir, plan) = (self.started.binary()?, self.started.create_data_dir()?, self.plan()?);
         let (parts, output) = (self.parts(), self.started.output);
         plan.check(&parts)?;
-        ensure!(self.chart.is_none() || parts.iter().any(|part| part.has_chart()), "--chart: add scaling to --parts");
         let mut rows: Vec<GrowthRow> = Vec::new();
         let mut tell = |row: GrowthRow| {
             let text = table::row(&row, rows.last());
@@ -152,7 +139,6 @@ impl GrowthArgs {
                 keys_per_store: self.keys.is_none().then_some(DILATED_KEYS_PER_STORE),
                 rate: self.rate,
                 idle: seconds("--idle-seconds", self.idle_seconds)?,
-                one_leader_per_copyset: self.one_leader_per_copyset,
             },
             bears: self.bears,
             placements: self.started.placements(),
@@ -172,8 +158,6 @@ impl GrowthArgs {
             settled: seconds("--settled-seconds", self.settled_seconds)?,
             store_flags: self.started.store_flags.clone(),
             seed: self.started.seed,
-            logs: self.logs.clone(),
-            traces: self.trace,
         })
     }
 }
@@ -190,7 +174,7 @@ mod tests {
     fn scaling_is_the_default_part() {
         assert_eq!(parse(&[]).parts(), [GrowthPart::Scaling]);
         assert_eq!(parse(&["--stores=3,6", "--shares=70"]).parts(), [GrowthPart::Joining]);
-        assert_eq!(parse(&["--stores=3,6", "--parts=idle"]).parts(), [GrowthPart::Idle]);
+        assert_eq!(parse(&["--stores=3,6", "--parts=uncapped"]).parts(), [GrowthPart::Uncapped]);
     }
 
     fn parse(flags: &[&str]) -> GrowthArgs {
@@ -219,17 +203,16 @@ mod tests {
             (&["--rate=0"][..], "--rate"),
             (&["--proxies=1"], "saturated-watch needs at least 2"),
             (&["--keys=100"], "only 100 keys"),
-            (&["--parts=cost", "--workloads=idle"], "only put, get and create"),
             (&["--seconds=-1"], "--seconds"),
             (&["--shares=70,0"], "--shares"),
             (&["--bears=inf"], "--bears"),
             (&["--parts=uncapped", "--stores=3"], "a number above 3"),
-            (&["--parts=cost", "--seconds=0"], "--seconds"),
-            (&["--parts=cost", "--stores=6,3"], "must grow"),
-            (&["--parts=cost", "--stores=3,3"], "must grow"),
-            (&["--parts=idle", "--stores=1,3"], "at least 3 stores"),
-            (&["--parts=cost", "--keys=100"], "--regions"),
-            (&["--parts=placement", "--regions=0"], "--regions"),
+            (&["--parts=joining", "--seconds=0"], "--seconds"),
+            (&["--parts=joining", "--stores=6,4"], "must grow"),
+            (&["--parts=joining", "--stores=3,3"], "must grow"),
+            (&["--parts=joining", "--stores=1,3"], "at least 3 stores"),
+            (&["--parts=joining", "--keys=10"], "--regions"),
+            (&["--parts=joining", "--regions=0"], "--regions"),
         ] {
             let error = format!("{:#}", plan(flags).unwrap_err());
             assert!(error.contains(want), "{error}");

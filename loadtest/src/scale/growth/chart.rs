@@ -8,9 +8,9 @@ use crate::compare::median;
 use crate::plot::{Panel, Plot, bar_chart};
 use crate::scale::dilation::CORES;
 
-/// Draws the first part that has a chart.
+/// Draws the first part.
 pub fn svg(rows: &[GrowthRow]) -> Option<String> {
-    let first = rows.iter().find(|row| row.part.has_chart())?;
+    let first = rows.first()?;
     let rows: Vec<&GrowthRow> = rows.iter().filter(|row| row.part == first.part).collect();
     Some(if first.share_percent.is_some() { goodput(&rows).svg() } else { capacity(&rows) })
 }

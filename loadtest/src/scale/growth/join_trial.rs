@@ -8,7 +8,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use braid_control::pb::{BalanceResponse, RegionState};
-use indicatif::ProgressBar;
 use tokio::time::Instant;
 
 use super::{GrowthPlan, GrowthRow};
@@ -25,7 +24,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const CONNECTIONS_PER_PROXY: usize = 6;
 /// Longer than any trial.
 const ENDLESS: Duration = Duration::from_secs(365 * 86_400);
-/// Seconds in a line of the trace, and in a point of the timeline.
+/// Seconds in an update of the progress bar, and in a point of the timeline.
 const STEP_SECONDS: usize = 3;
 /// New stores have relieved the old ones once they lead this percentage of the operations.
 const RELIEF_PERCENT: f64 = 1.0;
@@ -55,10 +54,7 @@ pub(super) async fn run(
     let mut admin = cluster.admin().await?;
     let (old, first, leaders) =
         (admin.stores_up().await?, PlacementSample::at(&mut admin).await?, leaders_seen(cluster).await?);
-    let bar = match plan.traces {
-        true => ProgressBar::hidden(),
-        false => progress::timing(&row.label(), plan.balance_timeout),
-    };
+    let bar = progress::timing(&row.label(), plan.balance_timeout);
     let [warm, alone] = [plan.warmup, plan.duration].map(|time| time.as_secs_f64().ceil() as usize);
     let mut trial = JoinTrial { relieved_seconds: f64::INFINITY, before: warm..warm + alone, ..JoinTrial::default() };
     let load = row.share_percent.unwrap_or(100.0) / 100.0;
@@ -80,11 +76,7 @@ pub(super) async fn run(
         let is_calm = sample.as_ref().is_some_and(|sample| sample.is_calm_since(&last));
         last = sample.unwrap_or(last);
         if step.len() >= STEP_SECONDS {
-            let line = line(&std::mem::take(&mut step), &last, &old);
-            match plan.traces {
-                true => eprintln!("{:>+5} s  {line}", passed.cast_signed() - trial.before.end.cast_signed()),
-                false => bar.set_prefix(line),
-            }
+            bar.set_prefix(line(&std::mem::take(&mut step), &last, &old));
         }
         let Some(now) = began.map(|began| began.elapsed()) else { continue };
         bar.set_position(now.as_millis() as u64);

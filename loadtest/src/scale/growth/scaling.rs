@@ -19,7 +19,6 @@ use crate::resources;
 use crate::scale::balance::RebalanceReport;
 use crate::scale::dilation::Dilation;
 use crate::session::{SessionPool, SessionRetryPolicy};
-use crate::workload::Workload;
 
 mod clients;
 mod copysets;
@@ -75,8 +74,6 @@ pub struct ScalingPlan {
     pub rate: f64,
     /// How long the cluster is idle before its sockets are counted, on the servers' clocks.
     pub idle: Duration,
-    /// One store leads all regions of a copyset. Otherwise each of its three stores leads a third.
-    pub one_leader_per_copyset: bool,
 }
 
 /// The conditions of a row that comes from the model.
@@ -94,16 +91,6 @@ impl ScalingLoad {
     /// All but `Idle`, which takes long.
     const USUAL: [Self; 6] =
         [Self::PacedPut, Self::WatchedPut, Self::Get, Self::Put, Self::Create, Self::SaturatedWatch];
-
-    /// The workload, if the load is just a closed loop of it.
-    pub(super) fn plain_workload(self) -> Option<Workload> {
-        match self {
-            Self::Get => Some(Workload::Get),
-            Self::Put => Some(Workload::Put),
-            Self::Create => Some(Workload::Create),
-            Self::Idle | Self::PacedPut | Self::WatchedPut | Self::SaturatedWatch => None,
-        }
-    }
 
     /// The name of one operation.
     pub(super) fn operation(self) -> &'static str {
@@ -214,7 +201,7 @@ fn sized(plan: &GrowthPlan, stores: usize) -> GrowthPlan {
 
 fn layout(plan: &GrowthPlan, stores: usize) -> CopysetLayout {
     let regions = plan.regions(GrowthPart::Scaling, stores) as usize;
-    CopysetLayout::new(stores, regions, plan.scaling.one_leader_per_copyset)
+    CopysetLayout::new(stores, regions)
 }
 
 /// Gives all processes their routes and connections, and puts back leaders that the busy machine has cost their place.
@@ -304,7 +291,6 @@ mod tests {
         keys_per_store: None,
         rate: 2_000.0,
         idle: Duration::ZERO,
-        one_leader_per_copyset: false,
     };
 
     #[test]

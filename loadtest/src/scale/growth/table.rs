@@ -8,9 +8,6 @@ use crate::compare::median;
 use crate::histogram::LatencySummary;
 use crate::markdown::table_header;
 use crate::scale::dilation::{CORES, SYNC};
-use crate::scale::usage::{COUNTERS, SEGMENTS};
-
-const ROLES: [&str; 3] = ["store", "proxy", "placement"];
 
 /// The lines of a row, under a heading unless it continues the part of the `previous` one.
 pub fn row(row: &GrowthRow, previous: Option<&GrowthRow>) -> String {
@@ -18,15 +15,8 @@ pub fn row(row: &GrowthRow, previous: Option<&GrowthRow>) -> String {
         let heading = previous.is_none_or(|previous| previous.part != row.part).then(|| format!("\n{}", model_label()));
         return heading.into_iter().chain(dilated(row, model)).collect::<Vec<_>>().join("\n");
     }
-    let mut lines = Vec::new();
-    if row.measured.is_empty() {
-        lines.push(format!("\n{}: {}", row.part.name(), row.label()));
-        lines.extend(row.figures.iter().map(|figure| format!("{:>14}  {}", number(figure.value), figure.name)));
-    } else if previous.is_none_or(|previous| previous.part != row.part) {
-        let names = ["ops/s", "p50 ms", "p99 ms"].into_iter().chain(ROLES).chain(counts());
-        lines.push(format!("\n{}: µs of CPU by role, and counts, for one operation", row.part.name()));
-        lines.push(line("stores", "load", names.map(str::to_owned)));
-    }
+    let mut lines = vec![format!("\n{}: {}", row.part.name(), row.label())];
+    lines.extend(row.figures.iter().map(|figure| format!("{:>14}  {}", number(figure.value), figure.name)));
     let (stores, moved) = (row.stores.to_string(), &row.rebalanced);
     if !moved.replicas.is_empty() {
         let each = |counts: &BTreeMap<u64, u32>| span(counts.values().map(|&count| f64::from(count)));
@@ -41,7 +31,6 @@ pub fn row(row: &GrowthRow, previous: Option<&GrowthRow>) -> String {
         ));
     }
     lines.extend(row.notes.iter().map(|note| format!("{stores:>6}  {note}")));
-    lines.extend(row.measured.iter().flat_map(|measured| load(&stores, measured)));
     lines.join("\n")
 }
 
@@ -144,30 +133,6 @@ fn cell(rounds: Vec<f64>, base: Option<f64>) -> String {
     format!("{}{}{}", number(median), range.unwrap_or_default(), times.unwrap_or_default())
 }
 
-fn load(stores: &str, measured: &LoadResult) -> Vec<String> {
-    let LoadResult { report, usage, .. } = measured;
-    let clients = [report.operations_per_second, report.latency.p50_us / 1e3, report.latency.p99_us / 1e3];
-    let values = clients.into_iter().map(|value| (report.operations > 0).then_some(value));
-    let values = values.chain(ROLES.map(|role| Some(measured.micros(usage.cores(role)))));
-    let values = values.chain(counts().map(|count| measured.each(count)));
-    let threads = usage.busiest_threads.iter().map(|(role, (name, percent))| format!("{role} {percent:.1} % ({name})"));
-    let causes = format!("{:10}{:.2} cores; busiest threads: {}", "", usage.cores(""), list(threads));
-    let cells = values.map(|value| value.map_or_else(|| "-".to_owned(), number));
-    let mut lines = vec![line(stores, &report.workload, cells), causes];
-    if measured.lost() > 0 {
-        lines.push(format!("{:10}{} operations failed or got no answer: {:?}", "", measured.lost(), report.errors));
-    }
-    lines
-}
-
-fn counts() -> impl Iterator<Item = &'static str> {
-    COUNTERS.into_iter().map(|(name, ..)| name).chain([SEGMENTS])
-}
-
-fn line(stores: &str, load: &str, cells: impl Iterator<Item = String>) -> String {
-    cells.fold(format!("{stores:>6}  {load:<15}"), |line, cell| format!("{line}{cell:>10}"))
-}
-
 fn list(items: impl Iterator<Item = String>) -> String {
     items.collect::<Vec<_>>().join(", ")
 }
@@ -198,14 +163,14 @@ mod tests {
     #[test]
     fn the_summary_has_the_medians_and_ranges_of_the_rounds_that_were_finished() {
         let rows = [(3, 100.0), (6, 170.0), (3, 900.0), (6, 190.0), (3, 90.0)].map(|(stores, puts)| {
-            let mut row = GrowthRow::new(GrowthPart::Cost, stores, RebalanceReport::default());
+            let mut row = GrowthRow::new(GrowthPart::Joining, stores, RebalanceReport::default());
             row.add_relative("puts", puts);
             row.add_absolute("seconds", if puts > 500.0 { f64::INFINITY } else { 12.34 });
             row
         });
         assert_eq!(
             summary(&rows),
-            "\n| cost | 3 stores | 6 stores |\n|---|--:|--:|\n\
+            "\n| joining | 3 stores | 6 stores |\n|---|--:|--:|\n\
              | puts | 100 (90..900) | 180 (170..190), 1.80 times |\n\
              | seconds | 12.3 (12.3..never) | 12.3 |"
         );
@@ -213,7 +178,8 @@ mod tests {
 
     #[test]
     fn dilated_results_are_labelled_as_a_model_and_invalid_rounds_are_named() {
-        let measured = LoadResult::new(RunReport::default(), ClusterActivity::default()).named("get");
+        let report = RunReport { workload: "get".to_owned(), ..RunReport::default() };
+        let measured = LoadResult { report, operations: 1.0, usage: ClusterActivity::default() };
         let round = GrowthRow {
             measured: vec![measured],
             model: Some(ModelConditions { dilation: 30, real_cores: 2.0, invalid: Some("no core was free".into()) }),

@@ -8,22 +8,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail};
-use braid_proto::etcd::etcdserverpb::{PutRequest, WatchResponse};
+use anyhow::{Context, anyhow, bail, ensure};
+use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use braid_proto::etcd::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use braid_proto::etcd::mvccpb::Event;
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
-use futures::stream::FuturesUnordered;
+use futures::stream::{self, FuturesUnordered};
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
 use super::meter::Meter;
 use super::{ModelConditions, ScalingLoad};
-use crate::client::EndpointAddress;
+use crate::client::{EndpointAddress, prefix_end};
 use crate::histogram::Latencies;
 use crate::keys::{Distribution, KeyPicker, KeySpace};
 use crate::runner::closed_loop::{ClosedLoop, RateSchedule};
 use crate::runner::{DRAIN, PAUSE_AFTER_ERROR, named};
-use crate::scale::growth::watch::{next_events, watch_all};
 use crate::scale::usage::ClusterActivity;
 use crate::workload::create::Create;
 use crate::workload::get::Get;
@@ -173,7 +176,7 @@ impl ClientPlan {
     /// Returns when each watch has delivered an event, and so follows all regions.
     async fn open_watches(&self) -> anyhow::Result<Vec<Streaming<WatchResponse>>> {
         let Some(first) = self.watching.first() else { return Ok(Vec::new()) };
-        let mut watches = try_join_all(self.watching.iter().map(|proxy| watch_all(proxy, &self.keys, true))).await?;
+        let mut watches = try_join_all(self.watching.iter().map(|proxy| watch_all(proxy, &self.keys))).await?;
         let value = vec![0; self.keys.value_bytes].into();
         first.connect().await?.put(PutRequest { key: self.keys.key(0), value, ..PutRequest::default() }).await?;
         try_join_all(watches.iter_mut().map(next_events)).await?;
@@ -265,5 +268,29 @@ fn explain(error: WorkloadError) -> anyhow::Error {
     match error {
         WorkloadError::Failed(status) => anyhow!(named(&status)),
         WorkloadError::Wrong(what) => anyhow!(what),
+    }
+}
+
+/// Creates a watch of all keys, with previous values.
+async fn watch_all(endpoint: &EndpointAddress, keys: &KeySpace) -> anyhow::Result<Streaming<WatchResponse>> {
+    let key = Bytes::from(keys.prefix.clone());
+    let create =
+        WatchCreateRequest { range_end: prefix_end(&key), key, prev_kv: true, ..WatchCreateRequest::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut client = WatchClient::new(endpoint.channel().await?).max_decoding_message_size(usize::MAX);
+    // With requests that never end, the watch would outlive its responses, and load the next measurement.
+    let mut events = client.watch(stream::iter([create])).await?.into_inner();
+    ensure!(events.message().await?.is_some_and(|first| first.created && !first.canceled), "the watch was refused");
+    Ok(events)
+}
+
+/// Waits for a response that has events.
+async fn next_events(watch: &mut Streaming<WatchResponse>) -> anyhow::Result<Vec<Event>> {
+    loop {
+        let response = watch.message().await?.context("the watch has ended")?;
+        ensure!(!response.canceled, "the watch was cancelled: {}", response.cancel_reason);
+        if !response.events.is_empty() {
+            return Ok(response.events);
+        }
     }
 }

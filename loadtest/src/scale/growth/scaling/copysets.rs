@@ -25,14 +25,13 @@ const SHAPES: [[usize; REPLICAS]; 2] = [[0, 1, 3], [0, 4, 9]];
 pub(super) struct CopysetLayout {
     stores: usize,
     regions_per_copyset: usize,
-    has_one_leader: bool,
 }
 
 impl CopysetLayout {
     /// The number of regions is rounded up, so that all stores lead equally many.
-    pub fn new(stores: usize, regions: usize, has_one_leader: bool) -> Self {
+    pub fn new(stores: usize, regions: usize) -> Self {
         let regions_per_copyset = regions.div_ceil(SHAPES.len() * stores).next_multiple_of(REPLICAS);
-        Self { stores, regions_per_copyset, has_one_leader }
+        Self { stores, regions_per_copyset }
     }
 
     pub fn copysets(self) -> usize {
@@ -97,9 +96,7 @@ impl CopysetLayout {
                 stores[replica] = (stores[replica] + 1) % self.stores;
             }
         }
-        if !self.has_one_leader {
-            stores.rotate_left(position * REPLICAS / self.regions_per_copyset);
-        }
+        stores.rotate_left(position * REPLICAS / self.regions_per_copyset);
         stores
     }
 }
@@ -108,15 +105,15 @@ impl CopysetLayout {
 mod tests {
     use super::*;
 
-    fn regions(stores: usize, has_one_leader: bool) -> Vec<[usize; REPLICAS]> {
-        let layout = CopysetLayout::new(stores, 24 * stores, has_one_leader);
+    fn regions(stores: usize) -> Vec<[usize; REPLICAS]> {
+        let layout = CopysetLayout::new(stores, 24 * stores);
         (0..layout.regions()).map(|region| layout.stores_of(region)).collect()
     }
 
     #[test]
     fn all_stores_get_equally_many_leaders_and_replicas() {
-        for (stores, has_one_leader) in (3..=24).flat_map(|stores| [(stores, false), (stores, true)]) {
-            let regions = regions(stores, has_one_leader);
+        for stores in 3..=24 {
+            let regions = regions(stores);
             assert!(regions.iter().all(|[a, b, c]| a != b && b != c && a != c));
             for store in 0..stores {
                 let led = regions.iter().filter(|region| region[0] == store).count();
@@ -126,17 +123,8 @@ mod tests {
     }
 
     #[test]
-    fn one_leader_for_a_copyset_has_a_third_of_the_followers() {
-        let followers = |has_one_leader| {
-            let led = regions(24, has_one_leader).into_iter().filter(|region| region[0] == 5);
-            led.flat_map(|[_, a, b]| [a, b]).collect::<BTreeSet<_>>().len()
-        };
-        assert_eq!([false, true].map(followers), [12, 4]);
-    }
-
-    #[test]
     fn the_last_splits_leave_every_leader_in_place() {
-        let (thirds, all) = (CopysetLayout::new(6, 1, false), CopysetLayout::new(6, 144, false));
+        let (thirds, all) = (CopysetLayout::new(6, 1), CopysetLayout::new(6, 144));
         assert_eq!((thirds.regions(), all.regions()), (36, 144));
         assert!((0..144).all(|region| all.stores_of(region) == thirds.stores_of(region / 4)));
     }
