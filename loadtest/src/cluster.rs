@@ -66,8 +66,6 @@ pub struct ClusterSetup {
     pub relays: bool,
     /// Members use TLS for clients and for each other, and require users to log in. Does not work with extra stores.
     pub secure: bool,
-    /// The number of additional users, each with a role and keys of its own. They need `secure`.
-    pub users: usize,
     /// Each member's data is on a small disk of its own, `<its folder>/disk`.
     pub disks: Option<Medium>,
     /// The peer port of each member but the proxies. With these, the directory may hold a cluster that had the same ones, which then
@@ -96,7 +94,6 @@ impl Default for ClusterSetup {
             store_flags: Vec::new(),
             relays: false,
             secure: false,
-            users: 0,
             disks: None,
             peer_ports: None,
             memory_bytes: None,
@@ -181,8 +178,8 @@ pub struct ProcessCluster {
     /// Relays between the members, if requested.
     pub relays: Option<Relays>,
     launcher: Box<Launcher>,
-    /// Users that still have to be created, besides the one that loadtest uses; none if clients need not log in.
-    lacks_users: Option<usize>,
+    /// Whether clients must log in, and their user still has to be created.
+    lacks_users: bool,
     /// The disk of each member with data, by its number, if requested. They are dropped after the processes that use them.
     pub disks: BTreeMap<usize, MountedDisk>,
 }
@@ -246,7 +243,7 @@ impl ProcessCluster {
             relays,
             disks,
             launcher,
-            lacks_users: setup.secure.then_some(setup.users),
+            lacks_users: setup.secure,
         };
         for _ in 0..setup.stores {
             cluster.add_store()?;
@@ -263,12 +260,12 @@ impl ProcessCluster {
         for member in &mut self.members {
             member.ready(deadline).await.with_context(|| format!("{} is not ready", member.process.spec().name))?;
         }
-        if let Some(others) = self.lacks_users {
-            let token = secure::log_in(&self.members[0].client, others).await.context("cannot create the users")?;
+        if self.lacks_users {
+            let token = secure::log_in(&self.members[0].client).await.context("cannot create the users")?;
             for member in &mut self.members {
                 member.client = member.client.clone().with_token(&token)?;
             }
-            self.lacks_users = None;
+            self.lacks_users = false;
         }
         Ok(())
     }

@@ -164,8 +164,6 @@ pub struct CompareReport {
     pub sides: [ComparedSystem; 2],
     /// Both sides are the same program with the same settings, so all differences are noise.
     pub same: bool,
-    /// Always null: there are no goals. Kept for programs that read the JSON.
-    pub footprint_wanted: Option<f64>,
     /// The rows in the order in which they were measured.
     pub rows: Vec<RowOutcome>,
 }
@@ -234,8 +232,6 @@ pub struct RowOutcome {
     pub times_less_server_cpu: Ratio,
     /// How many times as fast the first side is.
     pub ratio: Ratio,
-    /// Always null, like [`CompareReport::footprint_wanted`].
-    pub wanted: Option<f64>,
     /// The ratio of the servers' CPU time for each operation, first side to second side.
     pub server_cpu_ratio: Ratio,
     /// The same with a confidence interval, after at least two rounds of bursts.
@@ -349,7 +345,6 @@ fn run_on_pair(options: &CompareOptions, dir: &Path, mut tell: impl FnMut(&str))
         value_bytes: options.keys.value_bytes,
         sides: [side(0)?, side(1)?],
         same,
-        footprint_wanted: None,
         rows: rows.collect(),
     })
 }
@@ -392,14 +387,13 @@ fn settle(
     Ok(format!("the stores have {replicas:?} replicas and {leaders:?} leaders"))
 }
 
-/// A side's version. If both sides are the same system, also its path and environment, because the versions may be equal.
+/// A side's version. If both sides are the same system, also its path, because the versions may be equal.
 fn describe(options: &CompareOptions, side: usize) -> anyhow::Result<String> {
-    let (binary, env) = (&options.binaries[side], &options.setups[side].env);
+    let binary = &options.binaries[side];
     let mut text = binary.version()?;
     if options.binaries[0].system == options.binaries[1].system {
         text += &format!(", {}", binary.path.display());
     }
-    env.iter().for_each(|(name, value)| text += &format!(", {name}={value}"));
     Ok(text)
 }
 
@@ -496,7 +490,6 @@ fn summarize(row: CompareRow, rounds: Vec<[RunReport; 2]>) -> RowOutcome {
         medians: [medians(0), medians(1)],
         times_less_server_cpu: ratios(|a, b| server_cpu(b) / server_cpu(a)),
         ratio,
-        wanted: None,
         server_cpu_interval: None,
         server_cpu_ratio: ratios(|a, b| server_cpu(a) / server_cpu(b)),
         rounds,

@@ -38,17 +38,6 @@ pub struct KeySpace {
 }
 
 impl KeySpace {
-    /// Keys of exactly this size: padding is added after the prefix.
-    pub fn with_key_bytes(self, key_bytes: usize) -> anyhow::Result<Self> {
-        let least = self.prefix.len() + DIGITS;
-        anyhow::ensure!(
-            key_bytes >= least,
-            "keys of {key_bytes} bytes are too short for the prefix {:?} and {DIGITS} digits: give at least {least}",
-            self.prefix
-        );
-        Ok(Self { prefix: format!("{}{}", self.prefix, "k".repeat(key_bytes - least)), ..self })
-    }
-
     /// Bytes of one key with its value.
     pub fn entry_bytes(&self) -> u64 {
         (self.prefix.len() + DIGITS + self.value_bytes) as u64
@@ -236,12 +225,6 @@ impl KeyPicker {
         self.cut(self.own)
     }
 
-    /// A key half the key space away from the worker's own one. No other worker owns it if there are twice as many keys as workers. With
-    /// two or more regions, it is in a different one.
-    pub fn far_key(&mut self) -> Bytes {
-        self.cut((self.own + self.space.count / 2 + 1) % self.space.count)
-    }
-
     /// The keys that it selects from.
     pub fn space(&self) -> &KeySpace {
         &self.space
@@ -355,16 +338,6 @@ mod tests {
         seen.sort_unstable();
         // By this law, the ten most popular keys of a thousand get 39% of the requests.
         assert!((3_400..4_400).contains(&seen[990..].iter().sum::<i32>()), "{:?}", &seen[990..]);
-    }
-
-    #[test]
-    fn keys_have_the_size_that_is_asked_for() {
-        let wide = space(10).with_key_bytes(64).unwrap();
-        assert_eq!(wide.key(3).len(), 64);
-        assert_eq!(wide.entry_bytes(), 164);
-        assert!(wide.key(3).starts_with(b"bench/k") && wide.key(3).ends_with(b"k0000000003"));
-        let error = space(10).with_key_bytes(15).unwrap_err().to_string();
-        assert!(error.contains("at least 16"), "{error}");
     }
 
     #[test]

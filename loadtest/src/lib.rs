@@ -3,9 +3,9 @@
 //!
 //! | To | Module |
 //! |---|---|
-//! | talk to endpoints | `client` (connections, and what an error means), `session` (retries idempotent calls) |
+//! | talk to endpoints | `client` (connections, and what an error means), `session` (retries idempotent calls), `keep_alive` |
 //! | fill a cluster, read it back | `dataset` (Kubernetes-like objects), `keys` (numbered keys), `loader`, `verify`; `backup` for `braid restore` |
-//! | measure | `measure` has the names of all measurements; `workload` and `runner` for operations, `watch`, `lease`; `report` |
+//! | measure | `measure` has the names of all measurements; `workload` and `runner` for operations, `watch`; `report` |
 //! | measure two systems side by side | `compare` |
 //! | run clusters | `process` (start, kill, pause), `cluster` (every local cluster, with its logs and memory limits) |
 //! | record what clients see, for a judge | `serializability`, `writer`, `differential`, `faults::watch_churn` (watches) |
@@ -35,8 +35,8 @@ pub mod faults;
 pub mod final_state;
 pub mod histogram;
 pub mod juicefs;
+pub mod keep_alive;
 pub mod keys;
-pub mod lease;
 pub mod lifecycle;
 pub mod loader;
 mod markdown;

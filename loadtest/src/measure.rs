@@ -1,19 +1,15 @@
 //! Everything that has a name in `run` and `compare`: repeated operations of workers (`workload`), watches (`watch`), puts beside idle
-//! watches or expiring leases (`lease::expiry`), and filling a key space.
+//! watches, and progress requests.
 
 use std::fmt;
 use std::str::FromStr;
 
-use std::time::{Duration, Instant};
-
 use anyhow::Context;
 use indicatif::ProgressBar;
 
-use crate::lease::expiry;
 use crate::loader::Loader;
 use crate::progress;
 use crate::report::RunReport;
-use crate::resources::{CpuTimes, ResidentMemory, resident_bytes_of_all};
 use crate::runner::{self, RunPlan};
 use crate::session::{SessionPool, SessionRetryPolicy};
 use crate::watch::idle::IdleWatches;
@@ -29,10 +25,6 @@ pub enum Benchmark {
     Operations(Workload),
     /// Puts, with `IDLE_WATCHES` watches on keys that are never written.
     PutIdleWatchers,
-    /// A put of every key, whether it exists or not.
-    Load,
-    /// Puts, while a lease with many keys expires every second.
-    LeaseExpiry,
     /// Progress requests, beside puts to the watched keys.
     WatchProgress,
     Watch(WatchScenario),
@@ -42,14 +34,11 @@ pub enum Benchmark {
 pub const IDLE_WATCHES: usize = 10_000;
 
 impl Benchmark {
-    const NAMES: [(Self, &'static str); 8] = [
-        (Self::Load, "load"),
-        (Self::LeaseExpiry, "lease-expiry"),
+    const NAMES: [(Self, &'static str); 5] = [
         (Self::PutIdleWatchers, "put-idle-watchers"),
         (Self::Watch(WatchScenario::Fanout), "watch-fanout"),
         (Self::Watch(WatchScenario::Keys), "watch-keys"),
         (Self::Watch(WatchScenario::Latency), "watch-latency"),
-        (Self::Watch(WatchScenario::LatencyEverything), "watch-latency-everything"),
         (Self::WatchProgress, "watch-progress"),
     ];
 
@@ -67,10 +56,7 @@ impl Benchmark {
 
     /// Its progress bar.
     pub fn bar(self, plan: &RunPlan) -> ProgressBar {
-        match self {
-            Self::Load => progress::counting("loading", plan.keys.count),
-            _ => progress::timing(&self.to_string(), plan.duration),
-        }
+        progress::timing(&self.to_string(), plan.duration)
     }
 
     /// Puts the keys that it reads, unless they exist.
@@ -93,12 +79,7 @@ impl Benchmark {
 
     /// Whether it only makes sense at a fixed rate.
     pub fn needs_rate(self) -> bool {
-        matches!(
-            self,
-            Self::LeaseExpiry
-                | Self::WatchProgress
-                | Self::Watch(WatchScenario::Latency | WatchScenario::LatencyEverything)
-        )
+        matches!(self, Self::WatchProgress | Self::Watch(WatchScenario::Latency))
     }
 
     /// Runs it as described in `plan`, whose workload is ignored. There are as many watches as clients, in the default shape with `change`.
@@ -113,10 +94,6 @@ impl Benchmark {
                 let report = runner::run(&RunPlan { workload: Workload::Put, ..plan.clone() }, bar)?;
                 held.finish().context("the idle watches")?;
                 Ok(RunReport { workload: self.to_string(), ..report })
-            }
-            Self::Load => load(plan, bar),
-            Self::LeaseExpiry => {
-                expiry::run(&RunPlan { workload: Workload::Put, ..plan.clone() }, &self.to_string(), bar)
             }
             Self::WatchProgress => {
                 watch::progress::run(&RunPlan { workload: Workload::Put, ..plan.clone() }, &self.to_string(), bar)
@@ -177,28 +154,6 @@ impl fmt::Display for Benchmark {
 /// Puts in flight while keys are loaded.
 pub const FILLERS: usize = 128;
 
-/// Puts every key once, as fast as the plan's clients can.
-fn load(plan: &RunPlan, bar: &ProgressBar) -> anyhow::Result<RunReport> {
-    plan.keys.check()?;
-    anyhow::ensure!(plan.rate.is_none(), "load takes no rate: it puts as fast as --clients allow");
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(plan.threads.max(1)).enable_all().build()?;
-    let connections = plan.layout().0;
-    let loader = Loader {
-        clients: plan.clients,
-        connections,
-        endpoints: plan.endpoints.clone(),
-        policy: SessionRetryPolicy::default(),
-    };
-    let (before, resident) = (CpuTimes::read(&plan.servers)?, resident_bytes_of_all(&plan.servers)?);
-    let start = Instant::now();
-    let loaded = runtime.block_on(plan.keys.fill(&loader, plan.seed, bar))?;
-    let seconds = start.elapsed().max(Duration::from_nanos(1));
-    let used = CpuTimes::read(&plan.servers)?.since(&before);
-    let server_memory = ResidentMemory::of(resident, resident_bytes_of_all(&plan.servers)?);
-    Ok(RunReport { server_memory, ..RunReport::loaded(plan, &loaded, seconds, &used) })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -211,6 +166,6 @@ mod tests {
         }
         assert_eq!("txn".parse(), Ok(Benchmark::Operations(Workload::Txn)));
         let error = "watch".parse::<Benchmark>().unwrap_err();
-        assert!(error.contains("get-serializable") && error.contains("watch-latency-everything"), "{error}");
+        assert!(error.contains("get-serializable") && error.contains("watch-latency"), "{error}");
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::histogram::{Latencies, LatencySummary};
-use crate::loader::LoaderReport;
 use crate::resources::{CpuTimes, ResidentMemory};
 use crate::runner::{RunPlan, ThreadResults};
 use crate::watch::{self, WatchLoadShape};
@@ -60,20 +59,6 @@ pub struct RunReport {
     /// Watches: operations are the events delivered, `clients` are the watches.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub watching: Option<WatchResults>,
-    /// Leases that expired meanwhile.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub expired: Option<ExpiryReport>,
-}
-
-/// Results for leases that expire beside puts.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct ExpiryReport {
-    /// Leases, one per second. Each was checked to end in time, with all its keys at one revision.
-    pub leases: u64,
-    /// Keys of all of them.
-    pub keys: u64,
-    /// The longest time from the end of a TTL until the client heard of the lease's end.
-    pub latest_ms: f64,
 }
 
 /// Additional results for watches.
@@ -141,28 +126,6 @@ impl RunReport {
             busiest_cpu_us_per_operation: cpu.busiest,
             server_memory: None,
             watching: None,
-            expired: None,
-        }
-    }
-
-    /// The report for loading a key space.
-    pub(crate) fn loaded(plan: &RunPlan, loaded: &LoaderReport, took: Duration, used: &CpuTimes) -> Self {
-        let cpu = CpuPerOp::new(used, loaded.puts);
-        Self {
-            workload: "load".to_owned(),
-            clients: plan.clients,
-            connections: plan.layout().0,
-            keys: plan.keys.count,
-            value_bytes: plan.keys.value_bytes,
-            seconds: took.as_secs_f64(),
-            operations: loaded.puts,
-            operations_per_second: loaded.puts as f64 / took.as_secs_f64(),
-            latency: loaded.latency,
-            kinds: BTreeMap::from([(OpKind::Put.name(), loaded.latency)]),
-            client_cpu_us_per_operation: cpu.client,
-            server_cpu_us_per_operation: cpu.servers,
-            server_cpu_us_by_threads: cpu.groups,
-            ..Self::default()
         }
     }
 
@@ -197,12 +160,6 @@ impl fmt::Display for RunReport {
                 writeln!(f, "checked         {puts_checked} puts: every watch saw its own once, in order")?;
             }
         }
-        if let Some(ExpiryReport { leases, keys, latest_ms }) = self.expired {
-            writeln!(
-                f,
-                "expired         {leases} leases with {keys} keys, none early, at most {latest_ms:.0} ms late"
-            )?;
-        }
         writeln!(f, "client CPU      {:.1} us per operation", self.client_cpu_us_per_operation)?;
         if let Some(cpu) = self.server_cpu_us_per_operation {
             writeln!(f, "server CPU      {cpu:.1} us per operation")?;
@@ -221,7 +178,7 @@ impl fmt::Display for RunReport {
         for (name, summary) in &self.kinds {
             writeln!(f, "{name:<13}{}", row(summary))?;
         }
-        if self.kinds.len() > 1 && self.watching.is_none() && self.expired.is_none() {
+        if self.kinds.len() > 1 && self.watching.is_none() {
             writeln!(f, "{:<13}{}", "all", row(&self.latency))?;
         }
         if let Some(lateness) = self.lateness.as_ref().filter(|lateness| lateness.count > 0) {

@@ -13,8 +13,6 @@
 //!    limit. Open loop (`rate`): puts are scheduled, and latency counts from the scheduled start.
 //! 3. The first bytes of each value contain the start time of its put, so latencies need no table.
 //! 4. If a watch loses, repeats or reorders an event, the run fails: there is no result for wrong answers.
-//!
-//! Watches from the past are operations of workers (`workload::watch_past`), over the same streams.
 
 use std::fmt;
 use std::time::Duration;
@@ -46,8 +44,6 @@ pub enum WatchScenario {
     /// All watches are on the first sixteenth of the keys, and only this part is written. With up to sixteen regions of equal size, this is
     /// one region.
     Latency,
-    /// All watches are on all existing keys; all keys are written.
-    LatencyEverything,
 }
 
 /// Number of parts when a key space is distributed over regions. `Latency` watches one of them.
@@ -72,7 +68,7 @@ impl WatchLoadShape {
     pub fn of(scenario: WatchScenario, watches: usize) -> Self {
         let streams = match scenario {
             WatchScenario::Keys => 100,
-            WatchScenario::Fanout | WatchScenario::Latency | WatchScenario::LatencyEverything => 10,
+            WatchScenario::Fanout | WatchScenario::Latency => 10,
         };
         Self { watches, streams, connections: 10, writers: 64, ahead: 256 }.fit()
     }
@@ -186,7 +182,7 @@ impl WatchPlan {
     /// The keys that are written.
     fn written(&self) -> KeySpace {
         let count = match self.scenario {
-            WatchScenario::Fanout | WatchScenario::LatencyEverything => self.keys.count,
+            WatchScenario::Fanout => self.keys.count,
             WatchScenario::Keys => self.shape.watches as u64,
             WatchScenario::Latency => (self.keys.count / PARTS).max(1),
         };
@@ -202,7 +198,6 @@ impl WatchPlan {
             WatchScenario::Latency => {
                 WatchedKeys { key: self.keys.key(0), end: self.keys.key(self.written().count), start_revision: 0 }
             }
-            WatchScenario::LatencyEverything => WatchedKeys::everything(),
         }
     }
 
@@ -232,9 +227,7 @@ mod tests {
 
     #[test]
     fn what_is_written_is_watched() {
-        for scenario in
-            [WatchScenario::Fanout, WatchScenario::Keys, WatchScenario::Latency, WatchScenario::LatencyEverything]
-        {
+        for scenario in [WatchScenario::Fanout, WatchScenario::Keys, WatchScenario::Latency] {
             let plan = WatchPlan {
                 scenario,
                 endpoints: vec!["127.0.0.1:1".parse().unwrap()],
@@ -254,7 +247,6 @@ mod tests {
                 let (target, key) = (plan.target(watch), plan.keys.key(key));
                 match &target.end[..] {
                     b"" => key == target.key,
-                    b"\0" => key >= target.key,
                     end => key >= target.key && key[..] < *end,
                 }
             };

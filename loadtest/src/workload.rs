@@ -10,22 +10,17 @@ use crate::clock::RunClock;
 use crate::histogram::Latencies;
 
 pub mod client;
-pub mod contended;
 pub mod create;
-pub mod delete;
 pub mod driver;
 pub mod get;
 pub mod hot_directory;
 pub mod kubernetes;
 pub mod lease_churn;
 pub mod lease_keepalive;
-pub mod lock;
-pub mod mixed;
 pub mod put;
 pub mod range;
 pub mod txn;
 pub mod update;
-pub mod watch_past;
 
 pub use client::{WorkerClient, WorkloadContext, WorkloadError};
 pub use driver::AnyDriver;
@@ -40,69 +35,45 @@ pub enum Workload {
     GetSerializable,
     /// Ranges of many keys.
     Range(range::RangeShape),
-    /// Deletes of one key, which is put again before each delete.
-    Delete,
     /// Compare the mod_revision of the worker's own key and put it.
     Txn,
-    /// The same, and put a second key half the key space away.
-    TxnSpread,
     /// File creates.
     Create,
     /// File creates of all workers in one directory.
     CreateHot,
     /// Creates, stats, updates, renames and unlinks of all workers in one directory.
     HotDirectory,
-    /// Transactions of all workers on the same keys.
-    Contended(contended::ContentionShape),
-    /// Linearizable gets, this many in a hundred operations. Two thirds of the others are puts, one third transactions.
-    Mixed(u8),
     /// Keep-alives; each worker has its own lease and stream.
     LeaseKeepAlive,
     /// Grant, put with the lease, revoke.
     LeaseChurn,
-    /// Lock and unlock one name, with the recipe of etcd's clients.
-    Lock,
-    /// The same, with the server's lock service.
-    LockService,
-    /// Watches that start this many events ago.
-    WatchPast(u64),
     /// The requests of a Kubernetes cluster's API servers.
     Kubernetes(kubernetes::KubernetesSettings),
 }
 
-/// Gets in a hundred operations of `mixed` without a number.
-const MIXED_READS: u8 = 70;
-
 impl Workload {
     /// Workloads whose name has no number.
-    const NAMES: [(Self, &'static str); 14] = [
+    const NAMES: [(Self, &'static str); 9] = [
         (Self::Put, "put"),
         (Self::Get, "get"),
         (Self::GetSerializable, "get-serializable"),
-        (Self::Delete, "delete"),
         (Self::Txn, "txn"),
-        (Self::TxnSpread, "txn-spread"),
         (Self::Create, "create"),
         (Self::CreateHot, "create-hot"),
         (Self::HotDirectory, "hot-directory"),
-        (Self::Mixed(MIXED_READS), "mixed"),
         (Self::LeaseKeepAlive, "lease-keepalive"),
         (Self::LeaseChurn, "lease-churn"),
-        (Self::Lock, "lock"),
-        (Self::LockService, "lock-service"),
     ];
 
     /// Every name, for help and errors; capital letters stand for numbers.
     pub fn names() -> Vec<&'static str> {
         let plain = Self::NAMES.iter().map(|(_, name)| *name);
-        let numbered = contended::ContentionShape::FORMS.into_iter().chain(range::RangeShape::FORMS);
-        plain.chain(["mixed-READS", watch_past::FORM, kubernetes::NAME]).chain(numbered).collect()
+        plain.chain([kubernetes::NAME]).chain(range::RangeShape::FORMS).collect()
     }
 
     /// Whether the keys must exist before it starts. Creates add keys, after which a count no longer shows that some are missing.
     pub fn reads(self) -> bool {
-        self.creates_files()
-            || matches!(self, Self::Get | Self::GetSerializable | Self::Range(_) | Self::Mixed(_) | Self::Kubernetes(_))
+        self.creates_files() || matches!(self, Self::Get | Self::GetSerializable | Self::Range(_) | Self::Kubernetes(_))
     }
 
     /// Whether it leaves new keys among the numbered ones.
@@ -112,25 +83,23 @@ impl Workload {
 
     /// Whether each worker needs its own key.
     pub fn owns_keys(self) -> bool {
-        matches!(self, Self::Txn | Self::TxnSpread | Self::Mixed(_))
+        self == Self::Txn
     }
 
     /// Whether its operations change keys.
     pub fn writes(self) -> bool {
-        !matches!(self, Self::Get | Self::GetSerializable | Self::Range(_) | Self::LeaseKeepAlive | Self::WatchPast(_))
+        !matches!(self, Self::Get | Self::GetSerializable | Self::Range(_) | Self::LeaseKeepAlive)
     }
 
     /// Whether its operations can use the cheap client.
     pub fn is_light(self) -> bool {
-        self.creates_files()
-            || matches!(self, Self::Put | Self::Get | Self::GetSerializable | Self::Txn | Self::TxnSpread)
+        self.creates_files() || matches!(self, Self::Put | Self::Get | Self::GetSerializable | Self::Txn)
     }
 
     /// Number of keys that one operation spans.
     pub fn span(self) -> u64 {
         match self {
             Self::Range(shape) => shape.span().unwrap_or(1),
-            Self::Contended(shape) => shape.keys(),
             _ => 1,
         }
     }
@@ -146,19 +115,8 @@ impl FromStr for Workload {
         if text == kubernetes::NAME {
             return Ok(Self::Kubernetes(kubernetes::KubernetesSettings::default()));
         }
-        if let Some(reads) = text.strip_prefix("mixed-") {
-            let reads = reads.parse().ok().filter(|reads| *reads <= 100);
-            let wrong = || format!("{text:?}: mixed-90 has 90 gets in 100 operations; give 0 to 100");
-            return reads.map(Self::Mixed).ok_or_else(wrong);
-        }
-        if let Some(shape) = contended::ContentionShape::parse(text) {
-            return shape.map(Self::Contended);
-        }
         if let Some(shape) = range::RangeShape::parse(text) {
             return shape.map(Self::Range);
-        }
-        if let Some(events) = watch_past::parse(text) {
-            return events.map(Self::WatchPast);
         }
         Err(format!("{text:?} is not one of {}", Self::names().join(", ")))
     }
@@ -168,10 +126,7 @@ impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Range(shape) => shape.fmt(f),
-            Self::Contended(shape) => shape.fmt(f),
-            Self::WatchPast(events) => write!(f, "watch-past-{events}"),
             Self::Kubernetes(_) => f.write_str(kubernetes::NAME),
-            Self::Mixed(reads) if *reads != MIXED_READS => write!(f, "mixed-{reads}"),
             _ => {
                 let found = Self::NAMES.iter().find(|(workload, _)| workload == self);
                 f.write_str(found.expect("every other workload has a name").1)
@@ -193,9 +148,6 @@ pub enum OpKind {
     KeepAlive,
     /// A grant, a put with the lease and a revoke.
     LeaseCycle,
-    /// A lock: wait for it, take it and release it.
-    Lock,
-    Delete,
     /// A range of many keys: all in its span, or the first ones.
     Range,
     /// A range that only counts.
@@ -215,8 +167,6 @@ pub enum OpKind {
     Compaction,
     /// An event of a put at a watch; latency counts from the put's start.
     WatchEvent,
-    /// A watch from the past, until it has received everything.
-    CatchUp,
     /// Both transactions of a file create.
     Create,
     /// A read of a file's entry and inode.
@@ -228,15 +178,13 @@ pub enum OpKind {
 
 impl OpKind {
     /// All of them, in order of their number.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 20] = [
         Self::Put,
         Self::Get,
         Self::Txn,
         Self::TxnConflict,
         Self::KeepAlive,
         Self::LeaseCycle,
-        Self::Lock,
-        Self::Delete,
         Self::Range,
         Self::Count,
         Self::Page,
@@ -247,7 +195,6 @@ impl OpKind {
         Self::EventCreate,
         Self::Compaction,
         Self::WatchEvent,
-        Self::CatchUp,
         Self::Create,
         Self::Stat,
         Self::Rename,
@@ -263,8 +210,6 @@ impl OpKind {
             Self::TxnConflict => "txn-conflict",
             Self::KeepAlive => "keep-alive",
             Self::LeaseCycle => "lease-cycle",
-            Self::Lock => "lock",
-            Self::Delete => "delete",
             Self::Range => "range",
             Self::Count => "count",
             Self::Page => "page",
@@ -275,7 +220,6 @@ impl OpKind {
             Self::EventCreate => "event-create",
             Self::Compaction => "compaction",
             Self::WatchEvent => "watch-event",
-            Self::CatchUp => "catch-up",
             Self::Create => "create",
             Self::Stat => "stat",
             Self::Rename => "rename",
@@ -317,18 +261,11 @@ mod tests {
 
     #[test]
     fn every_workload_is_read_by_the_name_it_prints() {
-        let numbered = ["mixed-90", "kubernetes", "range-1000", "page-500-count", "count-only", "same-2", "stm-8"];
-        let numbered = numbered.into_iter().chain(["watch-past-1000"]);
+        let numbered = ["kubernetes", "range-1000", "page-500-count", "count-only"];
         for name in Workload::NAMES.iter().map(|(_, name)| *name).chain(numbered) {
             assert_eq!(name.parse::<Workload>().unwrap().to_string(), name);
         }
-        assert_eq!("mixed-70".parse(), "mixed".parse::<Workload>());
-        for (bad, want) in [
-            ("putt", "get-serializable"),
-            ("mixed-101", "0 to 100"),
-            ("range-0", "at least 1"),
-            ("watch-past-x", "at least 1"),
-        ] {
+        for (bad, want) in [("putt", "get-serializable"), ("range-0", "at least 1")] {
             assert!(bad.parse::<Workload>().unwrap_err().contains(want), "{bad}");
         }
     }

@@ -53,7 +53,7 @@
 //! |---|---|
 //! | [`serializability`] | all requests took effect one after the other, in an order that matches real time |
 //! | [`watches`] | every watch received exactly what it asked for |
-//! | [`leases`] | no lease ended early or left a key behind; a [`HistoryRecorder`] judges leases too |
+//! | [`leases`], in the history of a [`HistoryRecorder`] | no lease ended early or left a key behind |
 //! | [`durability`] | steady writers: no acknowledged write was lost; for runs too long to keep every request |
 //! | [`differential`], with [`model`] and [`programs`] | what etcd must answer to random programs, field by field |
 //!

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
-use braid_proto::etcd::authpb::{Permission, UserAddOptions, permission::Type};
+use braid_proto::etcd::authpb::{Permission, permission::Type};
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
@@ -13,17 +13,13 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_tls::{CertificateAuthority, TlsCredentials, TlsFile, TlsSettings};
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
-use tonic::Status;
 
-use crate::client::{AuthChannel, EndpointAddress, prefix_end};
+use crate::client::EndpointAddress;
 
 /// How many days the certificates are valid.
 const DAYS: i64 = 30;
 const USER: &str = "bench";
 const PASSWORD: &str = "bench";
-/// Users that are created concurrently.
-const AT_ONCE: usize = 32;
 
 /// Creates certificates in `dir`. Returns the credentials for clients, and the flags for members, which use the certificates for clients
 /// and for each other.
@@ -50,11 +46,9 @@ pub fn certificates(dir: &Path) -> anyhow::Result<(Arc<TlsCredentials>, Vec<Stri
     Ok((Arc::new(credentials), flags.chain(["--peer-client-cert-auth".to_owned()]).collect()))
 }
 
-/// Enables authentication, and logs in a user with access to every key, one among `others`. Returns the token.
-pub async fn log_in(endpoint: &EndpointAddress, others: usize) -> anyhow::Result<String> {
+/// Enables authentication, and logs in a user with access to every key. Returns the token.
+pub async fn log_in(endpoint: &EndpointAddress) -> anyhow::Result<String> {
     let mut auth = AuthClient::new(endpoint.channel().await?);
-    let making = stream::iter((0..others).map(|number| add_other(auth.clone(), number)));
-    making.buffer_unordered(AT_ONCE).try_collect::<()>().await?;
     let everything = Bytes::from_static(b"\0");
     let perm = Permission { perm_type: Type::Readwrite.into(), key: everything.clone(), range_end: everything };
     auth.role_add(AuthRoleAddRequest { name: USER.to_owned() }).await?;
@@ -67,18 +61,4 @@ pub async fn log_in(endpoint: &EndpointAddress, others: usize) -> anyhow::Result
     auth.auth_enable(AuthEnableRequest {}).await?;
     let login = AuthenticateRequest { name: USER.to_owned(), password: PASSWORD.to_owned() };
     Ok(auth.authenticate(login).await?.into_inner().token)
-}
-
-/// Creates a user with a role of the same name, which may read and write the keys below that name. The user has no password, because
-/// hashing one would take longer than everything else.
-async fn add_other(mut auth: AuthClient<AuthChannel>, number: usize) -> Result<(), Status> {
-    let name = format!("other-{number}");
-    let key = Bytes::from(format!("{name}/"));
-    let perm = Permission { perm_type: Type::Readwrite.into(), range_end: prefix_end(&key), key };
-    auth.role_add(AuthRoleAddRequest { name: name.clone() }).await?;
-    auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(perm) }).await?;
-    let options = Some(UserAddOptions { no_password: true });
-    auth.user_add(AuthUserAddRequest { name: name.clone(), options, ..Default::default() }).await?;
-    auth.user_grant_role(AuthUserGrantRoleRequest { user: name.clone(), role: name }).await?;
-    Ok(())
 }

@@ -1,12 +1,8 @@
 //! `loadtest load`: fills a cluster with the data set that `check data` expects.
 
-use std::path::PathBuf;
-
-use bytes::Bytes;
 use clap::Args;
 
 use super::{Endpoints, OutputFormatArgs, mebibytes};
-use crate::backup;
 use crate::dataset::{Dataset, ITEMS_MAX};
 use crate::loader::{Loader, LoaderReport};
 use crate::progress;
@@ -28,12 +24,6 @@ pub struct LoadDataArgs {
     /// Puts in flight
     #[arg(long, value_name = "N", default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..))]
     clients: u16,
-    /// Write the objects to this directory instead, as a backup for `braid restore`
-    #[arg(long, value_name = "DIR", conflicts_with = "version")]
-    backup: Option<PathBuf>,
-    /// With --backup: write empty values, for a very large number of keys
-    #[arg(long, requires = "backup")]
-    without_values: bool,
     /// Format of the result
     #[arg(long, value_enum, default_value_t = OutputFormatArgs::Human)]
     output: OutputFormatArgs,
@@ -43,12 +33,6 @@ impl LoadDataArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         anyhow::ensure!(self.keys <= ITEMS_MAX, "the data set has only {ITEMS_MAX} objects");
         let (dataset, version) = (Dataset::new(self.seed), self.version);
-        if let Some(folder) = &self.backup {
-            let value_of = |index| if self.without_values { Bytes::new() } else { dataset.value_of(index, 1) };
-            let written = backup::write(folder, self.keys, |index| (dataset.key_of(index), value_of(index)))?;
-            println!("{} keys, {:.1} MiB, in {}", self.keys, mebibytes(written.bytes), written.dir.display());
-            return Ok(());
-        }
         let bar = progress::counting("loading", self.keys);
         let entry = move |index| (dataset.key_of(index), dataset.value_of(index, version));
         let loader = Loader::spread(&self.endpoints.endpoints, self.clients.into());

@@ -37,34 +37,22 @@ Workloads (capital letters are numbers that you choose):
   page-L-count            read the first L of all keys, with the exact count of all
   page-L                  walk over all keys in pages of L, at one revision
   txn                     compare the mod_revision of the worker's own key and put it
-  txn-spread              the same with a second key half the key space away: over two regions where there are any
   create                  create a file: read a directory and a name, then write both and an inode in a random region
   create-hot              creates of all clients in one directory, as one transaction each
   hot-directory           creates, stats, updates of which some conflict, renames and unlinks in one directory
-  same-N                  put N keys in one transaction; all clients put the same keys
-  some-K-of-N             put any K of N keys that all clients share
-  stm-N                   increment N counters that all clients share, if they have not changed since they were read
-  mixed, mixed-READS      READS gets in 100 operations (70); two thirds of the rest are puts, one third transactions
-  delete                  put a key, delete it
-  load                    put each key once: fills the cluster to --keys or to --gigabytes
   kubernetes              what API servers do: node heartbeats, optimistic updates of pods, lists in pages, events with
                           a TTL, watches on everything, compaction. --keys is the number of pods
   lease-keepalive         keep one lease for each client alive
   lease-churn             grant, put with the lease, revoke
-  lease-expiry            puts beside leases of 1,000 keys of which one expires every second; needs --rate
-  lock, lock-service      all clients compete for one lock, with the clients' recipe or the server's lock service
   put-idle-watchers       puts beside 10,000 watches on other keys
   watch-fanout            --clients watches see every put
   watch-keys              --clients watches, each on a key of its own
   watch-latency           ten watches on a sixteenth of the keys; needs --rate
-  watch-latency-everything  the same on all keys; needs --rate
   watch-progress          the time from a progress request to its answer, under puts to the watched keys; needs --rate
-  watch-past-N            open a watch that starts N events ago, and wait until it has received all of them
 
 Examples:
   loadtest run --workload put --clients 256 --seconds 30
   loadtest run --workload get --rate 5000 --distribution zipf --output json
-  loadtest run --workload load --gigabytes 2 --value-bytes 1000
   loadtest run --workload kubernetes --keys 50000 --seconds 900 --compaction-seconds 180";
 
 /// Flags of `run`.
@@ -101,12 +89,6 @@ pub struct RunArgs {
     /// Number of keys. If a workload reads them and they are missing, they are put first
     #[arg(long, value_name = "N", default_value_t = 100_000)]
     keys: u64,
-    /// load: size of all keys and values in GB (10^9 bytes), instead of --keys
-    #[arg(long, value_name = "N", conflicts_with = "keys")]
-    gigabytes: Option<f64>,
-    /// Key size in bytes, padded between prefix and number [default: the prefix and ten digits]
-    #[arg(long, value_name = "N")]
-    key_bytes: Option<usize>,
     /// Value size in bytes
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
@@ -185,10 +167,6 @@ impl RunArgs {
     /// The workload, with the flags that are specific to it.
     fn measure(&self) -> anyhow::Result<Benchmark> {
         let workload = self.workload.context("--workload is missing")?;
-        anyhow::ensure!(
-            self.gigabytes.is_none() || workload == Benchmark::Load,
-            "--gigabytes is for --workload load; {workload} takes --keys"
-        );
         let Benchmark::Operations(Workload::Kubernetes(mut settings)) = workload else {
             anyhow::ensure!(
                 self.compaction_seconds.is_none() && self.event_ttl_seconds.is_none(),
@@ -206,14 +184,6 @@ impl RunArgs {
             Duration::try_from_secs_f64(value).map_err(|error| anyhow::anyhow!("{name} {value}: {error}"))
         };
         let keys = KeySpace { prefix: self.prefix, count: self.keys, value_bytes: self.value_bytes };
-        let mut keys = match self.key_bytes {
-            Some(key_bytes) => keys.with_key_bytes(key_bytes)?,
-            None => keys,
-        };
-        if let Some(gigabytes) = self.gigabytes {
-            anyhow::ensure!(gigabytes > 0.0, "--gigabytes {gigabytes}: it must be above 0");
-            keys.count = (gigabytes * 1e9 / keys.entry_bytes() as f64).ceil() as u64;
-        }
         Ok(RunPlan {
             workload: Workload::Put,
             endpoints: self.endpoints.endpoints,
@@ -266,12 +236,6 @@ mod tests {
     }
 
     #[test]
-    fn gigabytes_are_turned_into_keys() {
-        let (_, plan) = parsed(&["--workload", "load", "--gigabytes", "1", "--value-bytes", "984"]).unwrap();
-        assert_eq!((plan.keys.count, plan.keys.entry_bytes()), (1_000_000, 1_000));
-    }
-
-    #[test]
     fn settings_reach_the_workload_they_belong_to() {
         let (measure, _) = parsed(&["--workload", "kubernetes", "--compaction-seconds", "5"]).unwrap();
         let Benchmark::Operations(Workload::Kubernetes(settings)) = measure else { panic!("{measure}") };
@@ -283,12 +247,9 @@ mod tests {
         for (flags, want) in [
             (&["--workload", "puts"][..], "did you mean put?"),
             (&["--workload", "range-x"], "must be a number"),
-            (&["--workload", "put", "--gigabytes", "1"], "takes --keys"),
             (&["--workload", "put", "--compaction-seconds", "9"], "are for --workload kubernetes"),
-            (&["--workload", "put", "--key-bytes", "3"], "give at least 16"),
             (&["--workload", "put", "--distribution", "pareto"], "uniform, sequential, zipf"),
             (&["--workload", "put", "--seconds=-1"], "--seconds"),
-            (&["--workload", "load", "--gigabytes=-1"], "above 0"),
         ] {
             let error = parsed(flags).unwrap_err().to_string();
             assert!(error.contains(want), "{flags:?}: {error}");

@@ -14,7 +14,7 @@ use crate::workload::Workload;
 pub struct CompareRow {
     /// What is measured.
     pub workload: RowWorkload,
-    /// The number of clients or watches; for watch latencies and lease expiry, the puts per second; for restarts, the members.
+    /// The number of clients or watches; for watch latencies and progress requests, the puts per second; for restarts, the members.
     pub number: usize,
 }
 
@@ -56,7 +56,7 @@ const RESTART: &str = "restart";
 /// Number of watches in the rows that measure latencies.
 pub(super) const LATENCY_WATCHES: usize = 10;
 
-/// Clients that write while leases expire, or progress is requested.
+/// Clients that write while progress is requested.
 const WRITERS: usize = 64;
 
 /// The rows of `--all`, in this order. Workloads that only read come first, so that they see the data as it was loaded.
@@ -95,12 +95,10 @@ impl CompareRow {
     /// Clients or watches, and the rate.
     pub fn load(self) -> (usize, Option<f64>) {
         match self.workload {
-            RowWorkload::Measure(Benchmark::Watch(WatchScenario::Latency | WatchScenario::LatencyEverything)) => {
+            RowWorkload::Measure(Benchmark::Watch(WatchScenario::Latency)) => {
                 (LATENCY_WATCHES, Some(self.number as f64))
             }
-            RowWorkload::Measure(Benchmark::LeaseExpiry | Benchmark::WatchProgress) => {
-                (WRITERS, Some(self.number as f64))
-            }
+            RowWorkload::Measure(Benchmark::WatchProgress) => (WRITERS, Some(self.number as f64)),
             _ => (self.number, None),
         }
     }
@@ -235,10 +233,9 @@ mod tests {
         assert_eq!(row("watch-latency:500").load(), (LATENCY_WATCHES, Some(500.0)));
         assert_eq!(row("watch-fanout:500").load(), (500, None));
         assert_eq!(row("put:64").load(), (64, None));
-        let yardsticks =
-            ["watch-latency:500", "lease-expiry:300", "restart:3", "put:1"].map(|text| row(text).ratio_metric());
+        let yardsticks = ["watch-latency:500", "restart:3", "put:1"].map(|text| row(text).ratio_metric());
         use RatioMetric::{Latency, Throughput};
-        assert_eq!(yardsticks, [Latency, Latency, Latency, Throughput]);
+        assert_eq!(yardsticks, [Latency, Latency, Throughput]);
         assert_eq!(row("watch-progress:500").ratio_metric(), RatioMetric::Tail);
     }
 

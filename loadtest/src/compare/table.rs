@@ -42,7 +42,6 @@ pub fn markdown(outcome: &CompareReport) -> String {
     about_footprints(&mut text, outcome);
     about_watches(&mut text, outcome);
     about_progress(&mut text, outcome);
-    about_expiry(&mut text, outcome);
     notes(&mut text, outcome);
     text
 }
@@ -270,36 +269,6 @@ fn about_progress(text: &mut String, outcome: &CompareReport) {
                 let (row, p50, p99) = (&row.row, median(p50), median(p99));
                 _ = writeln!(text, "\n{row} on {name}, with the get before: p50 {p50:.2} ms, p99 {p99:.2} ms");
             }
-        }
-    }
-}
-
-/// How expiring leases affect puts.
-fn about_expiry(text: &mut String, outcome: &CompareReport) {
-    for row in &outcome.rows {
-        for (number, side) in outcome.sides.iter().enumerate() {
-            let expired = row.rounds.iter().filter_map(|round| round[number].expired);
-            let (leases, keys, latest) = expired.fold((0, 0, 0.0_f64), |(leases, keys, latest), one| {
-                (leases + one.leases, keys + one.keys, latest.max(one.latest_ms))
-            });
-            if leases == 0 {
-                continue;
-            }
-            let figures = |figure: fn(&LatencySummary) -> f64| {
-                let of = |kind| move |round: &[RunReport; 2]| round[number].kinds.get(kind).map_or(f64::NAN, figure);
-                let [with, without] = ["put", "put-without"].map(|kind| row.rounds.iter().map(of(kind)));
-                let Ratio { median: middle, min, max } =
-                    Ratio::of(with.clone().zip(without.clone()).map(|(with, without)| with / without).collect());
-                let [with, without] = [with.collect(), without.collect()].map(|all| median(all) / 1e3);
-                format!("{with:.2} ms, without {without:.2} ms: {middle:.2} ({min:.2}..{max:.2})")
-            };
-            let (p50, p99) = (figures(|puts| puts.p50_us), figures(|puts| puts.p99_us));
-            _ = writeln!(
-                text,
-                "\n{} on {}: {leases} leases with {keys} keys expired, at most {latest:.0} ms late\n\
-                 - p50 of puts beside them {p50}\n- p99 of puts beside them {p99}",
-                row.row, side.name
-            );
         }
     }
 }

@@ -42,7 +42,6 @@ fn outcome(rounds: Vec<[RunReport; 2]>) -> CompareReport {
         same: false,
         braid_stores: None,
         bursts: false,
-        footprint_wanted: None,
         rows,
     }
 }
@@ -234,12 +233,6 @@ fn the_table_says_what_watches_are_and_what_idle_ones_cost() {
     ] {
         assert!(text.contains(want), "{want:?} is missing in\n{text}");
     }
-}
-
-#[test]
-fn the_json_keeps_the_fields_for_goals() {
-    let json = serde_json::to_string(&outcome(vec![[report(1.0, 1.0), report(1.0, 1.0)]])).unwrap();
-    assert!(json.contains(r#""wanted":null"#) && json.contains(r#""footprint_wanted":null"#), "{json}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use crate::client::{EndpointAddress, LeaseConnection};
 use crate::compare::READY;
-use crate::lease::keep_alive::KeepAliveClient;
+use crate::keep_alive::KeepAliveClient;
 
 const TTL_SECONDS: i64 = 3;
 /// From one renewal to the next: a third of the TTL.

@@ -104,6 +104,5 @@ fn report(
         busiest_cpu_us_per_operation: cpu.busiest,
         server_memory: None,
         watching: Some(watching),
-        expired: None,
     }
 }

@@ -1,16 +1,13 @@
 //! The clients of a worker, and how an operation can fail.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Instant;
 
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse,
 };
-use braid_proto::etcd::v3lockpb::lock_client::LockClient;
 use tonic::{Code, Status};
 
 use crate::client::{AuthChannel, EndpointAddress, KvConnection, LeaseConnection, unlimited};
@@ -22,11 +19,8 @@ pub struct WorkerClient {
     /// Keys.
     pub kv: KvConnection,
     pub leases: LeaseConnection,
-    pub watches: WatchClient<AuthChannel>,
     /// The connection, for other requests.
     pub channel: AuthChannel,
-    /// Locks, with the server's lock service.
-    pub locks: LockClient<AuthChannel>,
     /// Number of the worker.
     pub number: usize,
     /// The state that all workers of the run share.
@@ -42,16 +36,12 @@ pub struct WorkloadContext {
     pub begin: Instant,
     /// TTL in seconds of leases without keep-alives: longer than the run.
     pub lease_ttl: i64,
-    /// Number of the worker that has the lock, plus one; 0: no worker.
-    pub holder: AtomicU64,
-    /// Revision at which the lock was last acquired.
-    pub won: AtomicI64,
 }
 
 impl WorkloadContext {
     /// For a run whose leases have this TTL in seconds.
     pub fn new(lease_ttl: i64) -> Self {
-        Self { begin: Instant::now(), lease_ttl, holder: AtomicU64::new(0), won: AtomicI64::new(0) }
+        Self { begin: Instant::now(), lease_ttl }
     }
 }
 
@@ -67,8 +57,6 @@ impl WorkerClient {
         Ok(Self {
             kv: unlimited(channel.clone()),
             leases: LeaseClient::new(channel.clone()),
-            watches: WatchClient::new(channel.clone()),
-            locks: LockClient::new(channel.clone()),
             channel,
             number: 0,
             common,

@@ -1,11 +1,7 @@
 //! One type for the drivers of all workloads, so that the runner only runs one type, and operations need no boxing.
 
-use super::lock::Recipe;
 use super::{OpKind, WorkerClient, Workload, WorkloadDriver, WorkloadError};
-use super::{
-    contended, create, delete, get, hot_directory, kubernetes, lease_churn, lease_keepalive, lock, mixed, put, range,
-    txn, watch_past,
-};
+use super::{create, get, hot_directory, kubernetes, lease_churn, lease_keepalive, put, range, txn};
 use crate::clock::RunClock;
 use crate::histogram::Latencies;
 use crate::keys::KeyPicker;
@@ -49,16 +45,11 @@ any_driver! {
     Put: put::Put,
     Get: get::Get,
     Range: range::Range,
-    Delete: delete::Delete,
     Txn: txn::Txn,
     Create: create::Create,
     HotDirectory: hot_directory::HotDirectory,
-    Contended: contended::Contended,
-    Mixed: mixed::Mixed,
     LeaseKeepAlive: lease_keepalive::LeaseKeepAlive,
     LeaseChurn: lease_churn::LeaseChurn,
-    Lock: lock::Lock,
-    WatchPast: watch_past::WatchPast,
     Kubernetes: kubernetes::Kubernetes,
 }
 
@@ -70,19 +61,12 @@ impl AnyDriver {
             Workload::Get => Self::Get(get::Get::new(picker, false)),
             Workload::GetSerializable => Self::Get(get::Get::new(picker, true)),
             Workload::Range(shape) => Self::Range(range::Range::new(picker, shape)),
-            Workload::Delete => Self::Delete(delete::Delete::new(picker)),
             Workload::Txn => Self::Txn(txn::Txn::new(picker)),
-            Workload::TxnSpread => Self::Txn(txn::Txn::spread(picker)),
             Workload::Create => Self::Create(create::Create::new(picker)),
             Workload::CreateHot => Self::Create(create::Create::in_one_directory(picker)),
             Workload::HotDirectory => Self::HotDirectory(hot_directory::HotDirectory::new(picker)),
-            Workload::Contended(shape) => Self::Contended(contended::Contended::new(picker, shape)),
-            Workload::Mixed(reads) => Self::Mixed(mixed::Mixed::new(picker, reads)),
             Workload::LeaseKeepAlive => Self::LeaseKeepAlive(lease_keepalive::LeaseKeepAlive::new(picker)),
             Workload::LeaseChurn => Self::LeaseChurn(lease_churn::LeaseChurn::new(picker)),
-            Workload::Lock => Self::Lock(lock::Lock::new(&picker, Recipe::Client)),
-            Workload::LockService => Self::Lock(lock::Lock::new(&picker, Recipe::Server)),
-            Workload::WatchPast(events) => Self::WatchPast(watch_past::WatchPast::new(picker, events)),
             Workload::Kubernetes(settings) => Self::Kubernetes(kubernetes::Kubernetes::new(picker, settings)),
         }
     }

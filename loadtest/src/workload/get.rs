@@ -25,19 +25,12 @@ impl WorkloadDriver for Get {
     }
 
     async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
-        get(client, &mut self.picker, self.serializable).await
-    }
-}
-
-/// One get. A missing key is an error, because a server that finds nothing is fast.
-pub(super) async fn get(
-    client: &mut WorkerClient,
-    picker: &mut KeyPicker,
-    serializable: bool,
-) -> Result<OpKind, WorkloadError> {
-    let reply = client.range(RangeRequest { key: picker.key(), serializable, ..RangeRequest::default() }).await?;
-    match reply.kvs.len() {
-        1 => Ok(OpKind::Get),
-        _ => Err(Status::not_found("a loaded key is missing").into()),
+        let request =
+            RangeRequest { key: self.picker.key(), serializable: self.serializable, ..RangeRequest::default() };
+        match client.range(request).await?.kvs.len() {
+            1 => Ok(OpKind::Get),
+            // An error, because a server that finds nothing is fast.
+            _ => Err(Status::not_found("a loaded key is missing").into()),
+        }
     }
 }

@@ -9,8 +9,8 @@ use tonic::Status;
 
 use super::client::wrong;
 use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
+use crate::keep_alive::KeepAliveClient;
 use crate::keys::KeyPicker;
-use crate::lease::keep_alive::KeepAliveClient;
 
 /// Keeps the worker's lease alive.
 pub struct LeaseKeepAlive {

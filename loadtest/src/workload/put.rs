@@ -23,12 +23,7 @@ impl WorkloadDriver for Put {
     }
 
     async fn operation(&mut self, client: &mut WorkerClient) -> Result<OpKind, WorkloadError> {
-        put(client, &mut self.picker).await
+        client.put(PutRequest { key: self.picker.key(), value: self.picker.value(), ..PutRequest::default() }).await?;
+        Ok(OpKind::Put)
     }
-}
-
-/// One put.
-pub(super) async fn put(client: &mut WorkerClient, picker: &mut KeyPicker) -> Result<OpKind, WorkloadError> {
-    client.put(PutRequest { key: picker.key(), value: picker.value(), ..PutRequest::default() }).await?;
-    Ok(OpKind::Put)
 }

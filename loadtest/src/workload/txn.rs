@@ -1,11 +1,10 @@
 //! Compare and put: the optimistic update that Kubernetes and lock recipes use.
 //!
-//! Each worker has its own key, so the comparison succeeds unless an earlier operation had an unknown outcome. The spread variant also puts
-//! a second, distant key, so with several regions it is a transaction over two of them. If the comparison fails, the other branch reads the
-//! key, and the next operation compares with that.
+//! Each worker has its own key, so the comparison succeeds unless an earlier operation had an unknown outcome. If the comparison fails, the
+//! other branch reads the key, and the next operation compares with that.
 
 use braid_proto::etcd::etcdserverpb::request_op::Request;
-use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 
 use super::update::{at_revision, revision_after};
 use super::{OpKind, WorkerClient, WorkloadDriver, WorkloadError};
@@ -16,36 +15,19 @@ pub struct Txn {
     picker: KeyPicker,
     /// Last known mod_revision of the worker's key; 0: missing.
     mod_revision: i64,
-    /// Whether a distant key is put too.
-    spread: bool,
 }
 
 impl Txn {
     /// One worker's transactions.
     pub fn new(picker: KeyPicker) -> Self {
-        Self { picker, mod_revision: 0, spread: false }
-    }
-
-    /// One worker's transactions over two distant keys.
-    pub fn spread(picker: KeyPicker) -> Self {
-        Self { spread: true, ..Self::new(picker) }
-    }
-
-    /// The picker, for workloads that also do other things.
-    pub(super) fn picker(&mut self) -> &mut KeyPicker {
-        &mut self.picker
+        Self { picker, mod_revision: 0 }
     }
 
     /// The next request.
     fn request(&mut self) -> TxnRequest {
         let key = self.picker.own_key();
-        let put = |key, value| Request::RequestPut(PutRequest { key, value, ..PutRequest::default() });
-        let mut request = at_revision(&key, self.mod_revision, put(key.clone(), self.picker.value()));
-        if self.spread {
-            let second = put(self.picker.far_key(), self.picker.value());
-            request.success.push(RequestOp { request: Some(second) });
-        }
-        request
+        let put = PutRequest { key: key.clone(), value: self.picker.value(), ..PutRequest::default() };
+        at_revision(&key, self.mod_revision, Request::RequestPut(put))
     }
 }
 

@@ -12,12 +12,7 @@ use braid_loadtest::watch::ShapeChange;
 use braid_loadtest::workload::Workload;
 use indicatif::ProgressBar;
 
-async fn run(
-    measure: Benchmark,
-    rate: Option<f64>,
-    fault: LeaseFault,
-    duration: Duration,
-) -> anyhow::Result<RunReport> {
+async fn run(measure: Benchmark, fault: LeaseFault, duration: Duration) -> anyhow::Result<RunReport> {
     let server = MemoryServer::start_with(|_| PutFault::None, fault).await;
     let plan = RunPlan {
         workload: Workload::Put,
@@ -27,7 +22,7 @@ async fn run(
         threads: 2,
         warmup: Duration::from_millis(20),
         duration,
-        rate,
+        rate: None,
         keys: KeySpace { prefix: "bench/".into(), count: 320, value_bytes: 64 },
         distribution: Distribution::Uniform,
         seed: 1,
@@ -44,20 +39,13 @@ async fn run(
     report
 }
 
-/// One lease expires in this time. The puts have a schedule, so their number does not depend on the machine.
-const ONE_EXPIRY: Duration = Duration::from_millis(300);
-
-const WORKLOADS: [(Workload, &str); 4] = [
-    (Workload::LeaseKeepAlive, "keep-alive"),
-    (Workload::LeaseChurn, "lease-cycle"),
-    (Workload::Lock, "lock"),
-    (Workload::LockService, "lock"),
-];
+const WORKLOADS: [(Workload, &str); 2] =
+    [(Workload::LeaseKeepAlive, "keep-alive"), (Workload::LeaseChurn, "lease-cycle")];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workloads_with_leases_run_and_clean_up() {
     for (workload, kind) in WORKLOADS {
-        let run = async |duration| run(Benchmark::Operations(workload), None, LeaseFault::None, duration).await;
+        let run = async |duration| run(Benchmark::Operations(workload), LeaseFault::None, duration).await;
         let report = long_enough(300, run, |report| is_incomplete(report, &[])).await.unwrap();
         assert_eq!((report.failed(), report.unfinished), (0, 0), "{workload}: {:?}", report.errors);
         assert!(report.operations > 0 && report.kinds[kind].count == report.operations, "{workload}");
@@ -72,33 +60,9 @@ async fn a_broken_promise_leaves_no_figure() {
         (Workload::LeaseKeepAlive, LeaseFault::KeysStay, "OUTLIVED"),
         (Workload::LeaseChurn, LeaseFault::KeysStay, "OUTLIVED"),
         (Workload::LeaseChurn, LeaseFault::Forgotten, "LOST LEASE"),
-        (Workload::Lock, LeaseFault::Forgotten, "LOST LEASE"),
-        // Two holders at once, or one after the other in the wrong order: which is seen first is random.
-        (Workload::LockService, LeaseFault::TwoHolders, "lock"),
     ] {
-        let run = async |duration| run(Benchmark::Operations(workload), None, fault, duration).await;
+        let run = async |duration| run(Benchmark::Operations(workload), fault, duration).await;
         let error = format!("{:#}", long_enough(300, run, has_not_failed).await.unwrap_err());
         assert!(error.contains(want), "{workload}, {fault:?}: {error}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn puts_are_timed_with_and_without_leases_that_expire() {
-    let report = run(Benchmark::LeaseExpiry, Some(200.0), LeaseFault::None, ONE_EXPIRY).await.unwrap();
-    assert_eq!((report.workload.as_str(), report.failed()), ("lease-expiry", 0));
-    assert!(report.kinds["put"].count > 0 && report.kinds["put-without"].count > 0);
-    let expired = report.expired.unwrap();
-    assert_eq!((expired.leases, expired.keys), (1, 1_000));
-    assert!(report.to_string().contains("1 leases with 1000 keys, none early"), "{report}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lease_that_ends_early_or_in_pieces_leaves_no_figure() {
-    for (fault, want) in [(LeaseFault::Early, "EARLY"), (LeaseFault::Scattered, "SCATTERED")] {
-        let error = format!("{:#}", run(Benchmark::LeaseExpiry, Some(200.0), fault, ONE_EXPIRY).await.unwrap_err());
-        assert!(error.contains(want), "{fault:?}: {error}");
-    }
-    assert!(
-        run(Benchmark::LeaseExpiry, None, LeaseFault::None, ONE_EXPIRY).await.unwrap_err().to_string().contains("rate")
-    );
 }

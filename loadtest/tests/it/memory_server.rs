@@ -1,5 +1,4 @@
-//! The judges' model of etcd as a server, with only those faults that a test requests; with watches (`watches`), leases and locks
-//! (`leases`).
+//! The judges' model of etcd as a server, with only those faults that a test requests; with watches (`watches`) and leases (`leases`).
 
 mod leases;
 mod status;
@@ -22,7 +21,6 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
-use braid_proto::etcd::v3lockpb::lock_server::LockServer;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use tokio_stream::wrappers::TcpListenerStream;
@@ -114,9 +112,8 @@ impl MemoryServer {
         let (stop, mut stopped) = watch::channel(());
         let watches = WatchServer::new(watches::MemoryWatchService::new(Arc::clone(&state), watch_fault));
         let leases = LeaseServer::new(leases::MemoryLeaseService { state: Arc::clone(&state) });
-        let locks = LockServer::new(leases::MemoryLockService::new(Arc::clone(&state)));
         let server = tonic::transport::Server::builder().add_service(KvServer::new(service));
-        let server = server.add_service(watches).add_service(leases).add_service(locks);
+        let server = server.add_service(watches).add_service(leases);
         let server = server.add_service(MaintenanceServer::new(status::VersionService));
         // A put that hangs must not delay the server's end, so this is not awaited.
         tokio::spawn(async move {

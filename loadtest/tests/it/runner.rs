@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::memory_server::{MemoryServer, MemoryServerState, PutFault, PutFaults};
-use crate::window::{has_not_failed, is_incomplete, long_enough};
+use crate::window::{is_incomplete, long_enough};
 use braid_judges::{KvOpRequest, KvOpResponse};
 use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::keys::{Distribution, KeyPicker, KeySpace};
@@ -14,7 +14,6 @@ use braid_loadtest::measure::Benchmark;
 use braid_loadtest::report::RunReport;
 use braid_loadtest::runner::{self, RunPlan};
 use braid_loadtest::session::{SessionPool, SessionRetryPolicy};
-use braid_loadtest::watch::ShapeChange;
 use braid_loadtest::workload::kubernetes::KubernetesSettings;
 use braid_loadtest::workload::{AnyDriver, WorkerClient, Workload, WorkloadContext, WorkloadDriver, WorkloadError};
 use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
@@ -109,20 +108,13 @@ async fn every_workload_runs() {
     assert_eq!(run(Workload::GetSerializable).await.kinds.keys().copied().collect::<Vec<_>>(), ["get"]);
     // Each worker has its own key, so no comparison may fail.
     assert_eq!(run(Workload::Txn).await.kinds.keys().copied().collect::<Vec<_>>(), ["txn"]);
-    assert_eq!(run(Workload::WatchPast(20)).await.kinds.keys().copied().collect::<Vec<_>>(), ["catch-up"]);
-    let mixed = run_well(Workload::Mixed(70), &["get", "put", "txn"], |_| ()).await;
-    assert!(["get", "put", "txn"].iter().all(|kind| mixed.kinds.contains_key(kind)), "{:?}", mixed.kinds);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cheap_client_runs_every_workload_of_single_requests() {
-    for (name, kind) in
-        [("put", "put"), ("get", "get"), ("get-serializable", "get"), ("txn", "txn"), ("txn-spread", "txn")]
-    {
+    for (name, kind) in [("put", "put"), ("get", "get"), ("get-serializable", "get"), ("txn", "txn")] {
         let report = run_well(name.parse().unwrap(), &[kind], |plan| plan.light = true).await;
-        // Workers that spread their transactions can meet at a key, and one of them then conflicts.
-        let kinds = report.kinds.keys().copied().filter(|kind| name != "txn-spread" || *kind != "txn-conflict");
-        assert_eq!(kinds.collect::<Vec<_>>(), [kind], "{name}");
+        assert_eq!(report.kinds.keys().copied().collect::<Vec<_>>(), [kind], "{name}");
     }
 }
 
@@ -194,16 +186,6 @@ async fn a_range_that_shows_too_few_keys_is_no_success() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deletes_find_what_was_put() {
-    let report = run_well(Workload::Delete, &["delete", "put"], |_| ()).await;
-    assert_eq!(report.kinds.keys().copied().collect::<Vec<_>>(), ["delete", "put"]);
-    let faults = |put| if put == 9 { PutFault::Forgotten } else { PutFault::None };
-    let error = run_while(Workload::Delete, faults, |_| (), has_not_failed).await;
-    let error = error.unwrap_err().to_string();
-    assert!(error.contains("LOST"), "{error}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn every_distribution_runs() {
     for distribution in [Distribution::Sequential, Distribution::Zipf(0.99)] {
         run_well(Workload::Get, &[], |plan| plan.distribution = distribution).await;
@@ -239,17 +221,6 @@ async fn kubernetes_reports_its_parts() {
     assert_eq!(events.count(), 0, "the events went with their leases");
     let pods = keys.iter().filter(|kv| kv.key.starts_with(b"/registry/pods/"));
     assert_eq!(pods.count(), 1_200);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_load_puts_every_key() {
-    let server = MemoryServer::start(|_| PutFault::None).await;
-    let plan = plan(Workload::Put, &server.address);
-    let run = move || Benchmark::Load.run(&plan, ShapeChange::default(), &ProgressBar::hidden());
-    let report = tokio::task::spawn_blocking(run).await.unwrap().unwrap();
-    assert_eq!((report.operations, report.latency.count), (500, 500));
-    assert!(report.to_string().starts_with("load: "), "{report}");
-    assert_eq!(server.state.lock().await.keys().len(), 500);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,9 +60,7 @@ fn watch_plan(scenario: WatchScenario) -> WatchPlan {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_watch_sees_every_put_of_a_closed_loop() {
-    for scenario in
-        [WatchScenario::Fanout, WatchScenario::Keys, WatchScenario::Latency, WatchScenario::LatencyEverything]
-    {
+    for scenario in [WatchScenario::Fanout, WatchScenario::Keys, WatchScenario::Latency] {
         let run = async |duration| run(Benchmark::Watch(scenario), None, |_| PutFault::None, duration).await;
         let report =
             long_enough(300, run, |report| is_incomplete(report, &["put"]) || report.latency.count == 0).await.unwrap();

@@ -1,6 +1,5 @@
-//! Leases that really expire, locks that wait, and possible bugs of a server with them.
+//! Leases that really expire, and possible bugs of a server with them.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,12 +10,10 @@ use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RequestOp, TxnRequest,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RequestOp, TxnRequest,
 };
-use braid_proto::etcd::v3lockpb::lock_server::Lock;
-use braid_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use bytes::Bytes;
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
@@ -35,12 +32,6 @@ pub enum LeaseFault {
     Forgotten,
     /// The keys of an ended lease remain.
     KeysStay,
-    /// A lease expires a second too early.
-    Early,
-    /// The keys of an expired lease are deleted one after the other.
-    Scattered,
-    /// All clients get the lock at once.
-    TwoHolders,
 }
 
 /// A lease.
@@ -61,13 +52,9 @@ impl MemoryServerState {
         self.model.revoke(id);
         if self.lease_fault != LeaseFault::KeysStay {
             let delete = |key| Op::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() });
-            let deletes: Vec<_> =
-                self.keys_of(id).into_iter().map(|key| RequestOp { request: Some(delete(key)) }).collect();
-            let together = if self.lease_fault == LeaseFault::Scattered { 1 } else { usize::MAX };
-            for success in deletes.chunks(together).map(<[RequestOp]>::to_vec) {
-                let txn = KvRequest::Txn(TxnRequest { success, ..TxnRequest::default() });
-                self.model.execute(&txn).expect("deletes are never refused");
-            }
+            let success = self.keys_of(id).into_iter().map(|key| RequestOp { request: Some(delete(key)) }).collect();
+            let txn = KvRequest::Txn(TxnRequest { success, ..TxnRequest::default() });
+            self.model.execute(&txn).expect("deletes are never refused");
             self.changed.send_replace(());
         }
         true
@@ -89,8 +76,7 @@ impl LeaseService for MemoryLeaseService {
         let (mut state, ttl) = (self.state.lock().await, request.get_ref().ttl);
         state.granted += 1;
         let id = state.granted;
-        let early = if state.lease_fault == LeaseFault::Early { Duration::from_secs(1) } else { Duration::ZERO };
-        let expires = Instant::now() + Duration::from_secs(ttl.cast_unsigned()) - early;
+        let expires = Instant::now() + Duration::from_secs(ttl.cast_unsigned());
         if state.lease_fault != LeaseFault::Forgotten {
             state.leases.insert(id, MemoryLease { ttl, expires });
             state.model.grant(id);
@@ -170,48 +156,5 @@ async fn expire(state: Arc<Mutex<MemoryServerState>>, id: i64, mut expires: Inst
             }
             None => return,
         }
-    }
-}
-
-/// The lock service.
-pub struct MemoryLockService {
-    state: Arc<Mutex<MemoryServerState>>,
-    /// By name: whether the lock is free.
-    names: Mutex<BTreeMap<Bytes, Arc<Semaphore>>>,
-}
-
-impl MemoryLockService {
-    pub fn new(state: Arc<Mutex<MemoryServerState>>) -> Self {
-        Self { state, names: Mutex::new(BTreeMap::new()) }
-    }
-
-    async fn free(&self, name: &[u8]) -> Arc<Semaphore> {
-        let name = Bytes::copy_from_slice(name);
-        Arc::clone(self.names.lock().await.entry(name).or_insert_with(|| Arc::new(Semaphore::new(1))))
-    }
-}
-
-#[tonic::async_trait]
-impl Lock for MemoryLockService {
-    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let LockRequest { name, lease } = request.into_inner();
-        if self.state.lock().await.lease_fault != LeaseFault::TwoHolders {
-            let free = self.free(&name).await;
-            free.acquire().await.map_err(|error| Status::internal(error.to_string()))?.forget();
-        }
-        let mut state = self.state.lock().await;
-        let key: Bytes = [&name[..], format!("/{lease:x}").as_bytes()].concat().into();
-        state.answer(PutRequest { key: key.clone(), lease, ..PutRequest::default() })?;
-        Ok(Response::new(LockResponse { header: state.header(), key }))
-    }
-
-    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let key = request.into_inner().key;
-        let name = key.rsplitn(2, |&byte| byte == b'/').nth(1).unwrap_or_default();
-        let free = self.free(name).await;
-        let mut state = self.state.lock().await;
-        state.answer(KvRequest::delete(key))?;
-        free.add_permits(1);
-        Ok(Response::new(UnlockResponse { header: state.header() }))
     }
 }
