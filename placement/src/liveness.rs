@@ -29,6 +29,8 @@ pub const DOWN: Duration = Duration::from_secs(60);
 const WARM_UP: Duration = Duration::from_secs(5);
 /// A proxy that has been unresponsive for this long counts as down. It stays in the clients' member list.
 pub const PROXY_DOWN: Duration = Duration::from_secs(10);
+/// A proxy that has sent no heartbeat for this long has missed two.
+const PROXY_SILENT: Duration = Duration::from_millis(2_250);
 /// How many proxies are remembered. A proxy may have a new id after each restart.
 pub const PROXIES_MAX: usize = 10_000;
 /// A leader that runs looks at its reports every second. Any time beyond this between two looks is a pause of its own.
@@ -396,6 +398,13 @@ impl LivenessTracker {
         self.proxies.values().filter(up).collect()
     }
 
+    /// Whether every proxy has stopped or has missed two heartbeats, so that no client can renew a lease.
+    pub fn lacks_proxies(&self, now: Instant) -> bool {
+        let silence = braid_proto::election_timing::plus_round_trips(PROXY_SILENT);
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < silence;
+        !is_recent(self.since) && self.proxies.values().all(|heard| heard.has_stopped || !is_recent(heard.at))
+    }
+
     pub fn has_proxy_stopped(&self, member_id: u64) -> bool {
         self.proxies.get(&member_id).is_some_and(|heard| heard.has_stopped)
     }
@@ -585,6 +594,20 @@ mod tests {
         assert!(!liveness.may_be_up_unheard(1, now));
         assert!(liveness.may_be_up_unheard(2, now + PROXY_DOWN - INSTANT));
         assert!(!liveness.may_be_up_unheard(2, now + PROXY_DOWN));
+    }
+
+    #[test]
+    fn cluster_lacks_proxies_once_all_are_stopped_or_silent() {
+        let (start, later) = (Instant::now(), Instant::now() + DOWN);
+        let mut liveness = LivenessTracker::new(start);
+        assert!(!liveness.lacks_proxies(start + PROXY_SILENT - INSTANT), "a new leader has yet to hear them");
+        let beat = |member_id, has_stopped| ProxyHeartbeatRequest { member_id, has_stopped, ..Default::default() };
+        liveness.on_proxy_heartbeat(&beat(1, true), later);
+        assert!(liveness.lacks_proxies(later));
+        liveness.on_proxy_heartbeat(&beat(2, false), later);
+        assert!(
+            !liveness.lacks_proxies(later + PROXY_SILENT - INSTANT) && liveness.lacks_proxies(later + PROXY_SILENT)
+        );
     }
 
     #[test]

@@ -28,7 +28,7 @@ use braid_control::pb::{
     Recovery, RestoreState, SetQuotas, SetScheduling, UserChange,
 };
 use braid_planner::handover_notes::HandoverNote;
-use braid_proto::cluster_version::ClusterVersion;
+use braid_proto::cluster_version::{ClusterVersion, Gate};
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::{ClosedBy, MemberList, ProxyMember, Region};
@@ -98,6 +98,8 @@ pub struct PlacementState {
     /// The compacted revision before the last compaction; -1: there was none. `None`: nothing was compacted yet, or a build before 0.1.0
     /// did it.
     compacted_before: Option<i64>,
+    /// Leases that were granted below this revision have ended with a loss of writes (rule L7). Never decreases.
+    leases_ended_below: i64,
     scheduling: SchedulingRecord,
     notes: BTreeSet<HandoverNote>,
     /// The limit of each prefix, in bytes.
@@ -132,6 +134,7 @@ impl Default for PlacementState {
             window: WindowRecord::default(),
             marks: RevisionMarks::default(),
             compacted_before: None,
+            leases_ended_below: 0,
             scheduling: SchedulingRecord::default(),
             notes: BTreeSet::new(),
             quotas: BTreeMap::new(),
@@ -242,6 +245,11 @@ impl PlacementState {
         self.compacted_before
     }
 
+    /// Leases that were granted below this revision cannot be renewed. `None`: the cluster version does not allow that yet.
+    pub fn leases_ended_below(&self) -> Option<i64> {
+        self.version.allows(Gate::Since0_8).then_some(self.leases_ended_below)
+    }
+
     pub fn users(&self) -> &AuthStore {
         &self.users
     }
@@ -318,6 +326,10 @@ impl PlacementState {
                 (PlacementApplyResult::Done, vec![StateRow::Restore, StateRow::StandbyMetadata])
             }
             Op::ChangeNotes(change) => self.change_notes(change),
+            Op::EndLeasesBelow(revision) => {
+                self.leases_ended_below = self.leases_ended_below.max(revision);
+                (PlacementApplyResult::Done, vec![StateRow::Marks])
+            }
         }
     }
 

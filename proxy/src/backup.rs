@@ -131,6 +131,8 @@ async fn make(context: &ProxyContext, responses: mpsc::Sender<Result<SnapshotRes
         read = read => read?,
         never = history_hold::keep(context, bound.revision) => match never {},
     };
+    // etcd's format cannot say that a lease has ended.
+    leases.values_mut().for_each(|ttl| *ttl = ttl.abs());
     for id in spooled.leases() {
         leases.entry(id as u64).or_insert(ENDED_TTL);
     }
@@ -258,13 +260,13 @@ fn read_in_order<'a>(
     })
 }
 
-/// All leases with their TTLs. `used` are the leases of keys in the backup, including those that have ended since the bound,
+/// All leases with their TTLs, as in `RestoredLease`: negative for a lease that cannot be renewed. `used` are the leases of keys in the backup, including those that have ended since the bound,
 /// because otherwise their keys would stay for ever.
 async fn leases(context: &ProxyContext, used: HashSet<i64>) -> Result<BTreeMap<u64, i64>, Status> {
     let responses = list::list_in(context, all_leases(), timeouts()).await?;
     let listed = responses.into_iter().flat_map(|response| response.leases);
     let mut all: BTreeMap<u64, i64> = used.into_iter().map(|id| (id as u64, ENDED_TTL)).collect();
-    all.extend(listed.map(|lease| (lease.id as u64, lease.ttl)));
+    all.extend(listed.map(|lease| (lease.id as u64, if lease.has_ended { -lease.ttl } else { lease.ttl })));
     Ok(all)
 }
 

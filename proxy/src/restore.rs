@@ -38,6 +38,7 @@ use braid_control::pb::{
     ShowRestoredRequest, ShowRestoredResponse, StandbyReport, UserChange,
 };
 use braid_placement_client::{ClientError, RevisionClient};
+use braid_proto::cluster_version::Gate;
 use braid_proto::error;
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::id::Revision;
@@ -364,16 +365,17 @@ impl<'s> RestoreSession<'s> {
         self.make_visible(RestoreEnd { revision, compacted, ..end }).await
     }
 
-    /// Restores leases and settings, and opens the cluster, whose newest revision is `revision`.
-    async fn open(mut self, revision: i64) -> Result<RestoreDone, Status> {
+    /// Restores leases and settings, and opens the cluster, whose newest revision is `revision`. With `ends_leases`, no lease
+    /// can be renewed (rule L7).
+    async fn open(mut self, revision: i64, ends_leases: bool) -> Result<RestoreDone, Status> {
         let leases = std::mem::take(&mut self.leases);
         let granted = leases.len() as u64;
-        self.grant_all(leases).await?;
+        self.grant_all(leases, ends_leases).await?;
         let settings = std::mem::take(&mut self.settings);
         let not_set = until_known(false, |_| settings::set(self.context, settings.clone(), timeouts())).await?;
         mark_finished(self.context).await?;
         tracing::info!(revision, ?not_set, "restored a backup");
-        Ok(RestoreDone { revision, not_set, leases: granted, ..RestoreDone::default() })
+        Ok(RestoreDone { revision, not_set, leases: granted, has_ended_leases: ends_leases, ..RestoreDone::default() })
     }
 
     /// Makes the data visible to reads. Returns the newest revision.
@@ -404,12 +406,12 @@ impl<'s> RestoreSession<'s> {
         }
     }
 
-    async fn grant_all(&self, leases: Vec<RestoredLease>) -> Result<(), Status> {
-        let granted = leases.into_iter().map(|lease| self.grant(lease));
+    async fn grant_all(&self, leases: Vec<RestoredLease>, ends_leases: bool) -> Result<(), Status> {
+        let granted = leases.into_iter().map(|lease| self.grant(lease, ends_leases));
         stream::iter(granted).buffer_unordered(LEASES_AT_ONCE).try_collect().await
     }
 
-    async fn grant(&self, RestoredLease { id, ttl, keys }: RestoredLease) -> Result<(), Status> {
+    async fn grant(&self, RestoredLease { id, ttl, keys }: RestoredLease, ends_leases: bool) -> Result<(), Status> {
         let mut ranges = self.ranges.get(&id).cloned().unwrap_or_default();
         for key in keys {
             let key = user_key(&key);
@@ -419,8 +421,9 @@ impl<'s> RestoreSession<'s> {
                 ranges.push(LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() });
             }
         }
-        let ttl = ttl.clamp(grant::ttl_min(), grant::TTL_MAX);
-        let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges });
+        let has_ended = ends_leases || ttl < 0 && can_end_leases(self.context);
+        let ttl = ttl.saturating_abs().clamp(grant::ttl_min(), grant::TTL_MAX);
+        let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges, has_ended });
         until_known(true, |again| self.grant_once(id, &op, again)).await
     }
 
@@ -431,6 +434,10 @@ impl<'s> RestoreSession<'s> {
             other => Err(unexpected(other)),
         }
     }
+}
+
+fn can_end_leases(context: &ProxyContext) -> bool {
+    context.heartbeater.cluster_version().allows(Gate::Since0_8)
 }
 
 /// `end` with the revision at which the cluster continues after a loss, if it has a bump.

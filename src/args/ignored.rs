@@ -35,7 +35,7 @@ const RULES: &[(&str, IgnoreCondition, &str)] = &[
     ("migrate", With("--lose-writes"), "at-most"),
     ("migrate", Plaintext("--from"), "from-cacert from-cert from-key"),
     ("migrate", Plaintext("--to"), "to-cacert to-cert to-key"),
-    ("restore", With("--branch"), "endpoints bump-revision"),
+    ("restore", With("--branch"), "endpoints bump-revision keep-leases"),
     ("restore", With("--dry-run"), "yes"),
     ("restore", Without("--follow"), "listen-metrics-urls"),
     ("", Without("--user"), "password"),

@@ -19,7 +19,6 @@ use braid_proto::pb::{
 };
 use braid_proto::slow_thresholds::UNREACHABLE_AFTER;
 use braid_proto::{cert_expiry, election_timing};
-use braid_store_core::pipeline::LeaseExpiry;
 use braid_world::{invariant, world};
 use prost::Message as _;
 use tokio::sync::{Notify, watch};
@@ -269,8 +268,7 @@ impl HeartbeatWorker {
         self.leaderless.leases.begin(response.check_leases, &self.host, &self.regions);
         if response.failed.is_empty() {
             self.compaction.set_held(response.held.unwrap_or_default());
-            let expiry = if response.is_closed { LeaseExpiry::Suspended } else { LeaseExpiry::Running };
-            self.context.lease_expiry.set(expiry);
+            self.context.lease_clock.on_heartbeat(!response.is_closed, response.leases_ended_below);
             self.context.sequencer.observe_auth_version(response.auth_version);
             if self.context.has_lost_writes.load(Ordering::Acquire) {
                 self.on_loss_reported(response.has_ended_history.unwrap_or_default(), response.drop_below);

@@ -167,11 +167,16 @@ impl LocalRegions {
                 Box::pin(async move { absorbed.await.unwrap_or_else(|_| refusal(outcome_unknown())) })
             }
             Some(region_request::Op::Frozen(_)) => ready(merge::frozen(&region)),
+            Some(region_request::Op::GrantLease(_) | region_request::Op::KeepLease(_))
+                if !region.context().lease_clock.has_heard_placement() =>
+            {
+                ready(refusal(busy("the store has not heard from placement since its start")))
+            }
             Some(region_request::Op::GrantLease(grant)) => {
-                let GrantLeaseRequest { id, ttl, ranges } = grant;
-                let command = match ranges.is_empty() {
+                let GrantLeaseRequest { id, ttl, ranges, has_ended } = grant;
+                let command = match ranges.is_empty() && !has_ended {
                     true => LeaseCommand::Grant { id, ttl },
-                    false => LeaseCommand::Restore { id, ttl, ranges },
+                    false => LeaseCommand::Restore { id, ttl, ranges, has_ended },
                 };
                 submit_authorized(&region, epoch, auth_version, command.into(), holds(&region, &lease_key(id)))
             }

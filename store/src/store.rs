@@ -13,7 +13,6 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, InsightStep, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
-use braid_store_core::pipeline::LeaseExpiry;
 use braid_world::clocks::MonotonicTime;
 use braid_world::usage::UsageSampler;
 use thiserror::Error;
@@ -150,7 +149,6 @@ impl Store {
         publisher.attach_regions(&regions);
         let machine = Arc::new(KvStateMachine::new(Arc::clone(&regions), engine));
         let host_config = host_config(&config);
-        context.lease_expiry.set(LeaseExpiry::Unknown);
         let noted = crate::recovery::lost_writes::note(&config.dir);
         let has_lost_writes = noted.map_err(|error| braid_host::OpenError::Io { path: config.dir.clone(), error })?;
         context.has_lost_writes.store(has_lost_writes, std::sync::atomic::Ordering::Release);
@@ -196,7 +194,8 @@ impl Store {
             cpu: CpuMeter::default(),
         };
         let counts = tokio::spawn(key_counts::maintain(Arc::clone(&host), Arc::clone(&regions), stopped.clone()));
-        let ticker = tokio::spawn(two_phase::tick(Arc::clone(&regions), stopped.clone()));
+        let ticker =
+            tokio::spawn(two_phase::tick(Arc::clone(&regions), Arc::clone(&heartbeat.context), stopped.clone()));
         let flushes = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
         let mut tasks = vec![heartbeat, ticker, flushes, flow, disk_check, fitness, counts, wait];
@@ -284,9 +283,9 @@ impl Store {
         self.publisher.connect()
     }
 
-    /// Lets leases expire before placement has said that the cluster is open. For tests of stores without placement.
+    /// Serves leases before placement has said that the cluster is open. For tests of stores without placement.
     pub fn assume_open(&self) {
-        self.regions.context().lease_expiry.set(LeaseExpiry::Running);
+        self.regions.context().lease_clock.on_heartbeat(true, None);
     }
 
     /// Receives its raft messages.
@@ -390,7 +389,7 @@ fn store_context(
         commit_groups: StoreCommitGroups::default(),
         cluster: Arc::clone(cluster),
         started: Instant::now(),
-        lease_expiry: Default::default(),
+        lease_clock: Default::default(),
         has_lost_writes: false.into(),
         active: ActiveRegions::default(),
         dirty_regions,

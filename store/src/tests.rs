@@ -113,7 +113,7 @@ impl TestStore {
             commit_groups: Default::default(),
             cluster: RegionClient::connect(ClusterId(80), placement),
             started: Instant::now(),
-            lease_expiry: Default::default(),
+            lease_clock: crate::region::SharedLeaseClock::always_confirmed(),
             has_lost_writes: false.into(),
             active: ActiveRegions::default(),
             dirty_regions,

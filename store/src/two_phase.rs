@@ -12,18 +12,19 @@ use braid_proto::pb::{
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::RegionCall;
 use braid_store_core::epoch;
-use braid_store_core::pipeline::TxnOutcome;
+use braid_store_core::pipeline::{CONFIRM_INTERVAL_MS, TxnOutcome};
 use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::time::MissedTickBehavior;
 
-use crate::region::{RegionPeer, refusal};
+use crate::region::{RegionPeer, StoreContext, refusal};
 use crate::regions::RegionRegistry;
 use crate::request_scope::RequestScope;
 
 /// Time between two ticks of the locks: see [`braid_store_core::pipeline::UNRESPONSIVE_TICKS_MAX`].
 pub const TICK: Duration = Duration::from_millis(500);
+const _: () = assert!(TICK.as_millis() == CONFIRM_INTERVAL_MS as u128, "each tick confirms the clock of leases");
 /// How long one attempt to deliver a share may take.
 const DELIVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a question to a primary may take.
@@ -35,15 +36,16 @@ const DELIVER_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
 const POLL_BACKOFF: Backoff = Backoff::from_millis(10, 100);
 
 /// Ticks every region that has locks or leases, until `stop` is set.
-pub async fn tick(regions: Arc<RegionRegistry>, mut stop: watch::Receiver<bool>) {
+pub async fn tick(regions: Arc<RegionRegistry>, context: Arc<StoreContext>, mut stop: watch::Receiver<bool>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
             _ = stop.changed() => return,
-            _ = ticks.tick() => regions.ticking().iter().for_each(|region| region.tick()),
+            _ = ticks.tick() => context.confirm_lease_clock().await,
         }
+        regions.ticking().iter().for_each(|region| region.tick());
     }
 }
 

@@ -66,7 +66,7 @@ async fn cut_off_leader_promises_no_revision_heard_afterwards() {
 async fn cut_off_leader_renews_no_lease() {
     let cluster = Cluster::start().await;
     let (world, record) = (&cluster.world, lease_key(7));
-    let grant = region_request::Op::GrantLease(GrantLeaseRequest { id: 7, ttl: 60, ranges: Vec::new() });
+    let grant = region_request::Op::GrantLease(GrantLeaseRequest { id: 7, ttl: 60, ..Default::default() });
     world.ask_once(&record, grant, WAIT_TIMEOUT).await;
     let (_, leader) = world.leader(&record).await;
     let keep_alive = || {

@@ -187,7 +187,8 @@ async fn leases_live_and_end_in_the_merged_region() {
     let ask = async |id: i64, op| world.ask(&lease_key(id), op, WAIT_TIMEOUT).await;
     let (revoked, expires, kept) = (7, 8, 9);
     for (id, ttl) in [(revoked, 3_600), (expires, 6), (kept, 6)] {
-        let granted = ask(id, region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() })).await;
+        let granted =
+            ask(id, region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ..Default::default() })).await;
         assert!(matches!(granted, region_response::Result::GrantLease(_)), "{granted:?}");
         for letter in ["a", "n", "u"] {
             put_with(&world, &format!("{letter}/{id}"), "leased", id).await.expect("put");

@@ -267,7 +267,7 @@ async fn a_region_of_leases_is_split_between_two_of_them() {
     for id in 1..=20 {
         let ttl = if id % 10 == 0 { 1 } else { 600 };
         let granted =
-            cluster.ask(region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() })).await;
+            cluster.ask(region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ..Default::default() })).await;
         assert!(matches!(granted, region_response::Result::GrantLease(_)), "{granted:?}");
     }
     let leader = cluster.leader().await;

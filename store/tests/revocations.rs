@@ -25,7 +25,7 @@ fn text(text: &str) -> Bytes {
 }
 
 async fn grant(world: &ClusterHandle) {
-    let op = region_request::Op::GrantLease(GrantLeaseRequest { id: LEASE, ttl: 3_600, ranges: Vec::new() });
+    let op = region_request::Op::GrantLease(GrantLeaseRequest { id: LEASE, ttl: 3_600, ..Default::default() });
     let answer = world.ask_once(&lease_key(LEASE), op, WAIT_TIMEOUT).await;
     assert!(matches!(answer, region_response::Result::GrantLease(_)), "{answer:?}");
 }

@@ -397,12 +397,20 @@ fn compensation_ops(state: &PlacementState, epoch: u64, unix_ms: u64) -> Vec<Op>
     // Such a store may have got peers. If it loses its directory, it must not come back under its id.
     let unused = state.stores().filter(|record| !record.held_peers && record.removed.is_none());
     let hold = unused.map(|record| Op::HoldPeers(HoldPeers { store_id: record.store.id }));
-    // Writes may be lost too, so watches end as compacted. A cluster that is being filled has none, and needs its history.
+    // Writes may be lost too, so watches end as compacted, and leases end (rule L7). A cluster that is being filled has neither, and needs
+    // its history.
     let compact = (!state.closed_by().restore).then_some(Op::Compact(Compact { revision: end }));
+    let end_leases = compact.as_ref().and(state.leases_ended_below()).map(|_| Op::EndLeasesBelow(end));
     // The lost entries may have revoked tokens, and have assigned auth revisions that tokens carry.
     let change = Some(AuthChange::VoidTokens(loss::next_auth_revision(state.users().revision(), unix_ms)));
     let void = Op::ChangeUsers(UserChange { change });
-    [Op::OpenWindow(open), Op::AllocateIds(skip)].into_iter().chain(compact).chain([void]).chain(hold).collect()
+    [Op::OpenWindow(open), Op::AllocateIds(skip)]
+        .into_iter()
+        .chain(compact)
+        .chain(end_leases)
+        .chain([void])
+        .chain(hold)
+        .collect()
 }
 
 fn keep_only(member_list: &mut MemberList, member: u64) {
@@ -438,6 +446,10 @@ mod tests {
         }
         assert_eq!(state.window().end.0, before.0 + loss::SKIPPED);
         assert_eq!(state.marks().compacted, Some(state.window().end), "watches end");
+        assert!(
+            !compensation_ops(&state, 0, 0).iter().any(|op| matches!(op, Op::EndLeasesBelow(_))),
+            "it needs its gate"
+        );
         assert!(state.window().follows_a_loss() && state.generation() > Generation::FIRST);
         // The store may have had peers when it lost its directory.
         assert_eq!(state.apply(admit).0, PlacementApplyResult::Store(StoreId(2 + IDS_MAX)));
@@ -456,6 +468,7 @@ mod tests {
         };
         let (first, second) = (recovered(1_800_000_000_000), recovered(1_800_000_060_000));
         assert!(second.window().end.0 > first.window().end.0 + 1_000_000);
+        assert_eq!(second.leases_ended_below(), Some(second.window().end.0));
         let token = first.users().revision();
         assert!(first.users().is_token_valid("ann", token) && !second.users().is_token_valid("ann", token + 100));
     }

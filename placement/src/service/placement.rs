@@ -457,15 +457,17 @@ impl Placement for PlacementService {
         self.describe(term, id, stores_version, &mut answer);
         answer.placement = self.context.addresses();
         answer.given_up = self.context.given_up_addresses();
-        let (floor, is_short) = {
+        let (floor, is_short, lacks_proxies) = {
             let leader_cache = self.context.leader_cache(term);
-            (leader_cache.history_floor, leader_cache.is_short_of_space(id))
+            let lacks_proxies = leader_cache.liveness.lacks_proxies(Instant::now());
+            (leader_cache.history_floor, leader_cache.is_short_of_space(id), lacks_proxies)
         };
         self.context.replica.read(|state| {
             answer.header.get_or_insert_default().peer_access = Some(state.peer_access());
             answer.auth_version = state.users().version();
             answer.compacted = state.marks().boundary();
-            answer.is_closed = state.is_closed();
+            answer.is_closed = state.is_closed() || lacks_proxies;
+            answer.leases_ended_below = state.leases_ended_below();
             let mut held = backup_state::held_revisions(state.holds(), floor, own_floor, world::unix_ms());
             held.interrupted.take_if(|_| is_short);
             answer.held = Some(held);

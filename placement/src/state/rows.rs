@@ -12,7 +12,7 @@
 //! | `s`, store id, 8 bytes   | `StoredStore`      | a store                                        |
 //! | `y`, member id, 8 bytes  | `ProxyMember`      | a proxy in the clients' member list            |
 //! | `w`                      | `StoredWindow`     | the sequencer's window                         |
-//! | `x`                      | `StoredMarks`      | compacted revision, auth revision              |
+//! | `x`                      | `StoredMarks`      | compacted revision, which leases have ended    |
 //! | `h`                      | `HistoryHolds`     | holds on history                               |
 //! | `k`                      | `RestoreState`     | a restore's checkpoint, a standby's state      |
 //! | `j`                      | `MetadataContent`  | a standby's leases, users and settings         |
@@ -210,8 +210,8 @@ impl PlacementState {
             StateRow::Window => stored_window(&self.window).encode_to_vec(),
             StateRow::Marks => {
                 let compacted = self.marks.compacted.map(|it| it.0);
-                let compacted_before = self.compacted_before;
-                StoredMarks { compacted, compacted_before }.encode_to_vec()
+                let (compacted_before, leases_ended_below) = (self.compacted_before, self.leases_ended_below);
+                StoredMarks { compacted, compacted_before, leases_ended_below }.encode_to_vec()
             }
             StateRow::MemberList => self.member_list.encode_to_vec(),
             StateRow::Recovery => self.recovery.encode_to_vec(),
@@ -325,6 +325,7 @@ impl PlacementState {
                 let marks: StoredMarks = decode(&row, value)?;
                 self.marks = RevisionMarks { compacted: marks.compacted.map(Revision), ..RevisionMarks::default() };
                 self.compacted_before = marks.compacted_before;
+                self.leases_ended_below = marks.leases_ended_below;
             }
             StateRow::MemberList => self.member_list = decode(&row, value)?,
             StateRow::Recovery => self.recovery = decode(&row, value)?,

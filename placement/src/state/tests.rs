@@ -258,6 +258,7 @@ fn users_and_roles_have_rows_of_their_own_which_go_with_them() {
 fn the_marks_row_reads_back() {
     let state = PlacementState {
         marks: RevisionMarks { compacted: Some(Revision(40)), auth_version: 0, restricting_auth_version: 0 },
+        leases_ended_below: 30,
         ..PlacementState::default()
     };
     let rows = [(StateRow::Marks.key(), state.value(&StateRow::Marks))];

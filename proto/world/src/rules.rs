@@ -24,8 +24,8 @@ macro_rules! rules {
 }
 
 rules! {
-    A1 A2 C1 C2 C3 F1 F2 F3 F4 F6 F7 G1 G2 G3 G4 K1 K2 K3 L1 L2 L3 L4 L5 M1 M2 M3 M4 M6 M7 M8 M9 M10 N1 N2 N3 N4 N5
-    N6 N7 O2 O3 O4 O5 O6 O7 O8 O9 P1 P2 P3 P4 Q1 Q2 Q3 Q4 Q5 Q6 R1 R3 R4 R6 S1 S2 S3 S4 V1 V2 V3 V4
+    A1 A2 C1 C2 C3 F1 F2 F3 F4 F6 F7 G1 G2 G3 G4 K1 K2 K3 L1 L2 L3 L4 L5 L6 L7 M1 M2 M3 M4 M6 M7 M8 M9 M10 N1 N2 N3
+    N4 N5 N6 N7 O2 O3 O4 O5 O6 O7 O8 O9 P1 P2 P3 P4 Q1 Q2 Q3 Q4 Q5 Q6 R1 R3 R4 R6 S1 S2 S3 S4 V1 V2 V3 V4
 }
 
 /// Does something wrong if this thread's simulation breaks the rule. The code around it is right without this statement.

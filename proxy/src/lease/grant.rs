@@ -60,7 +60,7 @@ pub async fn grant(
             0 => generate_id(context, attempt, timeouts),
             chosen => (chosen, timeouts.reporting_lost_regions()),
         };
-        let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() });
+        let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ..Default::default() });
         let status = match call_lease_region(context, id, &op, within).await {
             Ok(region_response::Result::GrantLease(response)) => {
                 let header = context.header(response.revision);

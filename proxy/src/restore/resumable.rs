@@ -29,8 +29,8 @@ use tonic::{Code, Status, Streaming};
 
 use super::region_queues::{self, RestoreBatch};
 use super::{
-    RestoreSession, WRITTEN, internal, loaded_keys, must_be_empty, must_be_unwritten, pre_split, skip_to, until_known,
-    users, with_bump,
+    RestoreSession, WRITTEN, can_end_leases, internal, loaded_keys, must_be_empty, must_be_unwritten, pre_split,
+    skip_to, until_known, users, with_bump,
 };
 use crate::backup::timeouts;
 use crate::context::ProxyContext;
@@ -281,6 +281,9 @@ pub async fn finish(
     };
     let (source, done) = (last.source, last.progress.unwrap_or_default());
     let stored = ask_placement(context, None).await?;
+    // Gate::Since0_8: the cut-over of 0.7.0 does not set `keep_leases`.
+    let is_cut_over = end.bump == 0 && stored.checkpoint.as_ref().is_some_and(|last| last.is_migration);
+    let has_ended_leases = !end.keep_leases && !is_cut_over && can_end_leases(context);
     if !stored.is_unfinished && stored.checkpoint.as_ref().is_some_and(|last| last.source == source && is_loaded(last))
     {
         // Only the response was lost, and clients may be using the cluster.
@@ -289,7 +292,7 @@ pub async fn finish(
         let auth_store = crate::backup::users(context).await?;
         let (users, has_auth) = (auth_store.user_names().len() as u64, auth_store.is_enabled());
         let leases = restoring.leases.len() as u64;
-        return Ok(RestoreDone { revision, leases, users, has_auth, ..RestoreDone::default() });
+        return Ok(RestoreDone { revision, leases, users, has_auth, has_ended_leases, ..RestoreDone::default() });
     }
     let checkpoint = bound(authorized(stored, &source, secret)?)?;
     // Root needs no secret to promote a standby with what it has, because it then opens with the source's users.
@@ -328,7 +331,7 @@ pub async fn finish(
     let changes = || restoring.users.iter().filter_map(|change| change.change.as_ref());
     let users = changes().filter(|change| matches!(change, AuthChange::AddUser(_))).count() as u64;
     let has_auth = changes().any(|change| matches!(change, AuthChange::Enable(_)));
-    let opened = restoring.open(revision).await?;
+    let opened = restoring.open(revision, has_ended_leases).await?;
     if checkpoint.metadata.is_some() {
         drop_metadata(context).await;
     }

@@ -94,8 +94,9 @@ impl State {
             }
             region_request::Op::ListLeases(_) => {
                 let here = self.leases.iter().filter(|(id, _)| region.range().contains(&lease_key(**id)));
-                let leases =
-                    here.map(|(id, held)| ListedLease { id: *id, left_ms: held.left_ms, ttl: held.ttl }).collect();
+                let leases = here
+                    .map(|(id, held)| ListedLease { id: *id, left_ms: held.left_ms, ttl: held.ttl, has_ended: false })
+                    .collect();
                 Answer::ListLeases(ListLeasesResponse { leases, revision })
             }
             region_request::Op::AttachLease(attach) => {

@@ -1,19 +1,18 @@
 //! What the region peers of a store share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 
 use braid_placement_client::RevisionClient;
 use braid_proto::id::RegionId;
 use braid_store_client::RegionClient;
-use braid_store_core::pipeline::LeaseExpiry;
 use dashmap::DashMap;
 use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{DirtyRegions, MergeRedirects, RegionHooks, RegionPeer, StoreCommitGroups};
+use super::{DirtyRegions, MergeRedirects, RegionHooks, RegionPeer, SharedLeaseClock, StoreCommitGroups};
 use crate::busy_time::{BusyPeak, ReadTime};
 use crate::disk::space::SpaceMonitor;
 use crate::engine::CompactionBoundary;
@@ -35,8 +34,8 @@ pub struct StoreContext {
     pub cluster: Arc<RegionClient>,
     /// When the process was started. The time of leases is counted from there.
     pub started: Instant,
-    /// Whether leases expire, according to placement's last response.
-    pub lease_expiry: SharedLeaseExpiry,
+    /// Up to when leases may expire, and which of them have ended.
+    pub lease_clock: SharedLeaseClock,
     /// Whether placement has yet to make up for an `ACCEPT-LOSS` here (`crate::recovery::lost_writes`).
     pub has_lost_writes: AtomicBool,
     /// The regions that need ticks or have something to report. All others cost nothing.
@@ -63,29 +62,6 @@ pub struct StoreContext {
     pub cache_misses: AtomicU32,
     /// What the modules behind [`RegionHooks`] share.
     pub hooks: <RegionPeer as RegionHooks>::PerStore,
-}
-
-/// A [`LeaseExpiry`] that the heartbeat sets and all regions read.
-#[derive(Default)]
-pub struct SharedLeaseExpiry(AtomicU8);
-
-impl SharedLeaseExpiry {
-    pub fn set(&self, expiry: LeaseExpiry) {
-        let number = match expiry {
-            LeaseExpiry::Running => 0,
-            LeaseExpiry::Unknown => 1,
-            LeaseExpiry::Suspended => 2,
-        };
-        self.0.store(number, Ordering::Relaxed);
-    }
-
-    pub fn get(&self) -> LeaseExpiry {
-        match self.0.load(Ordering::Relaxed) {
-            0 => LeaseExpiry::Running,
-            1 => LeaseExpiry::Unknown,
-            _ => LeaseExpiry::Suspended,
-        }
-    }
 }
 
 impl StoreContext {

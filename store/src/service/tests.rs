@@ -45,7 +45,7 @@ fn adding() -> Vec<region_request::Op> {
         region_request::Op::Put(put),
         region_request::Op::Txn(TxnRequest { success, ..TxnRequest::default() }),
         region_request::Op::Lock(LockRequest { ranges, puts: true, ..LockRequest::default() }),
-        region_request::Op::GrantLease(GrantLeaseRequest { id: 7, ttl: 60, ranges: Vec::new() }),
+        region_request::Op::GrantLease(GrantLeaseRequest { id: 7, ttl: 60, ..Default::default() }),
         region_request::Op::Restore(RestoreRequest { txns, ..RestoreRequest::default() }),
     ]
 }

@@ -114,7 +114,7 @@ fn keys(lease: i64) -> [String; 4] {
 }
 
 async fn grant(world: &ClusterHandle, id: i64, ttl: i64) {
-    let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() });
+    let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ..Default::default() });
     let answer = world.ask_once(&lease_key(id), op, WAIT_TIMEOUT).await;
     assert!(matches!(answer, region_response::Result::GrantLease(_)), "{answer:?}");
 }

@@ -91,6 +91,14 @@ impl Etcdctl {
         serde_json::from_str(&text).expect("the answer is JSON")
     }
 
+    /// Whether a keep-alive with these `flags` renews `lease`. Otherwise it must report that the lease has ended.
+    pub fn renews(&self, flags: &[&str], lease: &str) -> bool {
+        let output = self.output(&[flags, &["lease", "keep-alive", "--once", lease]].concat(), b"");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() || error.contains("requested lease not found"), "{error}");
+        output.status.success()
+    }
+
     /// Puts one key.
     pub fn put(&self, key: &str, value: &str) {
         assert_eq!(self.lines(&["put", key, value]), ["OK"]);

@@ -98,7 +98,7 @@ fn a_real_etcd_and_a_new_cluster_go_on_from_a_backup() {
 
     let cluster = TestCluster::servers(&CHEAP);
     let endpoints = cluster.endpoints.join(",");
-    let (done, said) = restore(&[&file, "--endpoints", &endpoints, "--bump-revision", "0"]);
+    let (done, said) = restore(&[&file, "--endpoints", &endpoints, "--bump-revision", "0", "--keep-leases"]);
     assert!(done, "{said}");
     let server = Etcdctl::of(&cluster);
     must_have_users(&server);
@@ -106,6 +106,7 @@ fn a_real_etcd_and_a_new_cluster_go_on_from_a_backup() {
     assert_eq!(keys(&server, &[]), before);
     assert_eq!(keys(&server, &["--rev", &(newest - 2).to_string()]), history);
     assert_eq!(server.lines(&["lease", "list"]), leases);
+    assert!(server.renews(&[], leases[1].trim()));
     server.lines(&["put", "next", "1"]);
     assert!(server.revision_of("next") > newest);
     server.lines(&["lease", "revoke", leases[1].trim()]);
@@ -156,6 +157,18 @@ fn what_etcd_has_saved_fills_a_new_cluster_and_watches_from_before_begin_anew() 
     let lease = server.lines(&by_root(&["lease", "list"]))[1].clone();
     let left = server.lines(&by_root(&["lease", "timetolive", &lease, "--keys"]));
     assert!(left[0].contains("granted with TTL(3600s)") && left[0].contains("leased"), "{left:?}");
+    assert!(!server.renews(&by_root(&[]), &lease));
+
+    // A backup within the lease's last TTL does not revive it.
+    let (copy, backups) = (TestCluster::dev(&CHEAP), cluster.path("backups"));
+    let create = ["backup", "create", &backups, "--user=root:secret", "--endpoints", &cluster.endpoints[0]];
+    assert!(clients::output(braid().args(create), b"").status.success());
+    let (done, said) = restore(&[&backups, "--endpoints", &copy.endpoints[0], "--keep-leases"]);
+    assert!(done, "{said}");
+    let copy = Etcdctl::of(&copy);
+    let left = copy.lines(&by_root(&["lease", "timetolive", &lease, "--keys"]));
+    assert!(left[0].contains("granted with TTL(3600s)") && !copy.renews(&by_root(&[]), &lease), "{left:?}");
+
     server.lines(&by_root(&["lease", "revoke", &lease]));
     assert!(server.lines(&by_root(&["get", "leased"])).is_empty(), "its key has gone with it");
 }

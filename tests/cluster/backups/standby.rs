@@ -207,6 +207,7 @@ fn standby_survives_kills_prune_and_a_gap_and_is_promoted_with_leases_and_users(
     let promoted = new.json(&["get", "", "--from-key"]);
     assert_eq!(promoted["kvs"], keys["kvs"]);
     assert!(promoted["header"]["revision"].as_i64() > Some(1_000_000_000));
+    assert!(output.contains("the leases have ended") && !new.renews(&[], &lease), "{output}");
     sites.standby.endpoints.iter().for_each(|url| sites.standby.security.must_enforce_users(url));
     new.lines(&["lease", "revoke", &lease]);
     assert_eq!(new.json(&["get", "", "--from-key"])["count"], 3, "both regions end the lease's keys");

@@ -136,7 +136,7 @@ async fn decide(
     // CRASH: the restore is set back, but nothing is recovered. Safe: the other order could leave a checkpoint that claims lost keys.
     if recovery.is_some_and(|recovery| !recovery.copies.is_empty()) {
         note_recovery(context, term).await?;
-        end_watches(context, term).await?;
+        end_watches_and_leases(context, term).await?;
     }
     let first_id = if ids == 0 { 0 } else { context.allocate(term, ids).await.map_err(not_committed)? };
     let turn = context.lock_changes().await?;
@@ -170,22 +170,26 @@ async fn decide(
 /// Makes up for a store's `ACCEPT-LOSS`, which needs no decision if it has the only replica. Returns the revision below which the store has to
 /// drop its history.
 pub async fn on_lost_writes(context: &PlacementContext, term: Term) -> Result<i64, AdminFailure> {
-    end_watches(context, term).await?;
+    end_watches_and_leases(context, term).await?;
     note_recovery(context, term).await?;
     change_history_id(context, term).await?;
     Ok(context.replica.read(|state| if state.closed_by().restore { 0 } else { state.marks().boundary() }))
 }
 
 /// Compacts above every revision that a client has seen, so that no watch and no backup continues across the writes that are lost.
+/// Ends all leases too, because the lost writes may have taken or released locks (rule L7).
 ///
-/// CRASH: compacted, but nothing is recovered. Safe: clients only list again.
-async fn end_watches(context: &PlacementContext, term: Term) -> Result<(), AdminFailure> {
-    // A cluster that is being filled has no watches, and needs its history.
+/// CRASH: both are done, but nothing is recovered. Safe: clients only list again, and grant new leases.
+async fn end_watches_and_leases(context: &PlacementContext, term: Term) -> Result<(), AdminFailure> {
+    // A cluster that is being filled has no clients, and needs its history.
     if context.replica.read(|state| state.closed_by().restore) {
         return Ok(());
     }
     // A watch resumes at the revision after the last one that it has seen, and may begin at the compacted one.
     let revision = context.sequencer.waste(2).ok_or_else(|| format!("the sequencer is not ready; {TOO_EARLY}"))?;
+    if context.replica.read(|state| state.leases_ended_below().is_some()) {
+        context.commit(term, Op::EndLeasesBelow(revision.0)).await.map_err(not_committed)?;
+    }
     match compaction::compact(context, term, revision).await {
         Ok(_) | Err(CompactionFailure::Judged { error: error::COMPACTED, .. }) => Ok(()),
         Err(CompactionFailure::NotYet(why) | CompactionFailure::Unknown(why)) => {

@@ -151,7 +151,7 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
 
 /// Prints the result: what was loaded, from which kind of source, and its revision.
 fn say_restored((loaded, source, revision): (String, &str, i64), ending: &Ending, done: &RestoreDone) {
-    let RestoreEnd { revision: asked, compacted, bump, .. } = ending.end;
+    let RestoreEnd { revision: asked, compacted, bump, keep_leases } = ending.end;
     let is_compacted = compacted == if bump > 0 { asked } else { done.revision };
     let kept = if is_compacted { ", and earlier history is compacted" } else { "" };
     let users = ending.users.users.iter().filter(|user| matches!(user.change, Some(Change::AddUser(_)))).count();
@@ -161,6 +161,12 @@ fn say_restored((loaded, source, revision): (String, &str, i64), ending: &Ending
         counted(done.users.max(users as u64), "user", "users"),
         done.revision
     ));
+    if done.leases > 0 && done.has_ended_leases {
+        say("the leases have ended: clients cannot renew them, and their keys stay for one more TTL");
+    } else if done.leases > 0 && !keep_leases {
+        // Gate::Since0_8.
+        warn("a cluster of version 0.7 cannot end the leases: restart every client that holds or awaits a lock");
+    }
     for setting in &done.not_set {
         say(format_args!("this cluster does not accept the setting {setting}"));
     }

@@ -160,6 +160,7 @@ impl<R, W> LeaderState<R, W> {
             entry.loaded = entry.loaded.or(item.loaded);
             self.locks.on_revisions(item.seq, &item.locks);
             entry.locks.extend(item.locks);
+            item.leases.iter_mut().for_each(|row| self.leases.stamp(row, before));
             entry.leases.extend(item.leases);
             in_flight.seq = item.seq;
             in_flight.responses.extend(item.to.map(|to| (to, item.response)));

@@ -41,7 +41,7 @@ pub use revoke_waiters::{RevokeWaiters, revocation_continues};
 pub use scan_budget::LeaseScanBudget;
 #[cfg(test)]
 pub use scan_budget::TURN_KEYS;
-pub use table::{EXPIRING_MAX, LeaseExpiry, LeaseTable, checkpoint_ms, extension_ms};
+pub use table::{CONFIRM_INTERVAL_MS, EXPIRING_MAX, LeaseClock, LeaseTable, checkpoint_ms, extension_ms};
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum LeaseCommand {
@@ -50,13 +50,15 @@ pub enum LeaseCommand {
         /// The lease's TTL in seconds.
         ttl: i64,
     },
-    /// Create a lease that has keys already.
+    /// Create a lease that has existed before, and may have keys already.
     Restore {
         id: i64,
         /// The lease's TTL in seconds.
         ttl: i64,
         /// The ranges that may have the lease's keys.
         ranges: Vec<LeaseRange>,
+        /// The lease is from before a loss of writes, so it cannot be renewed.
+        has_ended: bool,
     },
     /// Add a range to the lease's record, because keys in that range are about to be attached.
     Register { id: i64, range: KeyRange },
@@ -108,10 +110,10 @@ impl<R, W> Pipeline<R, W> {
         self.serving_term(epoch, |range| ids.iter().all(|id| range.contains(&lease_key(*id))))
     }
 
-    /// Sets whether leases expire. Call this before every event, after [`Self::set_time`].
-    pub fn set_lease_expiry(&mut self, expiry: LeaseExpiry) {
+    /// Sets what the store knows about the cluster. Call this before every event, after [`Self::set_time`].
+    pub fn set_lease_clock(&mut self, clock: LeaseClock) {
         if let Some(leader_state) = self.state.leader_state_mut() {
-            leader_state.leases.set_expiry(expiry, self.cross_term.now);
+            leader_state.leases.set_clock(clock, self.cross_term.now);
         }
     }
 
@@ -144,6 +146,7 @@ impl<R, W> Pipeline<R, W> {
             id,
             left_ms: lease.left_ms(self.cross_term.now),
             ttl: lease.row.ttl,
+            has_ended: self.leases().predates_loss(lease),
         };
         granted.map(listed).collect()
     }
@@ -220,8 +223,8 @@ impl<R, W> Evaluator<'_, R, W> {
             {
                 self.leader_state.revoke_waiters.park(id, head);
             }
-            LeaseCommand::Grant { id, ttl } => self.grant(head.to, id, ttl, &[]),
-            LeaseCommand::Restore { id, ttl, ranges } => self.grant(head.to, id, ttl, &ranges),
+            LeaseCommand::Grant { id, ttl } => self.grant(head.to, id, ttl, &[], false),
+            LeaseCommand::Restore { id, ttl, ranges, has_ended } => self.grant(head.to, id, ttl, &ranges, has_ended),
             LeaseCommand::Register { id, range } => self.register(head.to, id, &range),
             LeaseCommand::Revoke(id) if leases.get(id).is_none() => {
                 self.reply_if_leader(head.to, region_response::Result::Error(error::LEASE_NOT_FOUND.into()));

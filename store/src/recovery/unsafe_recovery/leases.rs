@@ -123,7 +123,7 @@ fn page(host: &Host, mut from: Option<Vec<u8>>) -> Result<LeasePage, Damaged> {
 async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
     let (anchor, range) = (lease_key(id), LeaseRange { start: range.start, end: range.end });
     let register = Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range.clone()) });
-    let grant = Op::GrantLease(GrantLeaseRequest { id, ttl: 0, ranges: vec![range] });
+    let grant = Op::GrantLease(GrantLeaseRequest { id, ttl: 0, ranges: vec![range], has_ended: false });
     for attempt in 0.. {
         let mut response = send_request(cluster, &anchor, &register).await;
         if matches!(&response, Some(region_response::Result::RegisterLease(response)) if !response.found) {

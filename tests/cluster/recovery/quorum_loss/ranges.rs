@@ -135,6 +135,9 @@ fn keys_of_a_lease_that_has_ended_do_not_come_back_with_an_older_copy() {
     assert_eq!(recovery["regions"].as_array().map(Vec::len), Some(1), "{recovery}");
     goes(&etcdctl, "lock");
     assert_eq!(value(&etcdctl, "stays"), "leased");
+    wait_for("the lease from before the recovery to end", || (!etcdctl.renews(&[], &living)).then_some(()));
+    put_with(&etcdctl, "still-accepted", &living);
+    assert!(etcdctl.renews(&[], &grant(&etcdctl)));
 }
 
 #[test]

@@ -4,8 +4,10 @@ use braid_proto::pb::StoredLease;
 
 #[derive(Clone, Debug)]
 pub struct TrackedLease {
-    /// The lease's record, as it will be when every item in flight is applied.
+    /// The lease's record, as it will be when every item in flight is applied. Only its `granted_at` may be missing.
     pub row: StoredLease,
+    /// The record's `granted_at`. `None` until the grant has its bound.
+    pub granted_at: Option<i64>,
     /// When the lease expires, in milliseconds of the leader's clock. Meaningless before the grant is applied.
     pub deadline: u64,
     /// The lease's grant is not applied yet.
@@ -16,6 +18,8 @@ pub struct TrackedLease {
     pub removed: bool,
     /// The lease's stored remaining time was cleared, by an item that may still be in flight.
     pub cleared: bool,
+    /// The lease has got an outage back since its last renewal.
+    pub was_refunded: bool,
     /// The progress of deleting the lease's keys in other regions.
     pub tries: RevokeAttempt,
     /// The pause in milliseconds before the next attempt to revoke the lease, if the current one fails.
@@ -44,12 +48,14 @@ impl TrackedLease {
     /// A lease that has been granted and ends at `deadline`.
     pub fn new(row: StoredLease, deadline: u64) -> Self {
         Self {
+            granted_at: Some(row.granted_at),
             row,
             deadline,
             new: false,
             due: false,
             removed: false,
             cleared: false,
+            was_refunded: false,
             tries: RevokeAttempt::First,
             pause: 0,
             retry_timer: None,
@@ -109,7 +115,7 @@ pub enum LeaseTransition {
 pub enum RenewOutcome {
     /// The lease was renewed for this many seconds. Valid only while this peer leads, so confirm the leadership last (rule L4).
     Alive(i64),
-    /// There is no such lease.
+    /// There is no such lease, or it is from before a loss of writes.
     Gone,
     /// The lease has a stored remaining time, which must first be cleared through the log.
     ClearCheckpoint,

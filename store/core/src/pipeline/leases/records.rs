@@ -11,7 +11,7 @@ use braid_world::sabotage;
 use super::keys::LeaseKeyDeletes;
 use super::lease::LeaseTransition;
 use super::ranges::{add_range, covers, key_ranges, outside};
-use super::table::checkpoint_ms;
+use super::table::{BEFORE_ANY_LOSS, checkpoint_ms};
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::leader_state::LeaderState;
 use crate::pipeline::queue::QueuedCommand;
@@ -21,13 +21,14 @@ use crate::placeholder::{BEFORE, OWN};
 use crate::view::Damaged;
 
 impl<R, W> Evaluator<'_, R, W> {
-    /// Grants a lease, which may already have keys in `ranges`.
-    pub fn grant(&mut self, to: Option<R>, id: i64, ttl: i64, ranges: &[LeaseRange]) {
+    /// Grants a lease, which may already have keys in `ranges`. If it `has_ended`, it cannot be renewed.
+    pub fn grant(&mut self, to: Option<R>, id: i64, ttl: i64, ranges: &[LeaseRange], has_ended: bool) {
         if self.leader_state.leases.get(id).is_some() {
             let exists = region_response::Result::Error(error::LEASE_EXISTS.into());
             return self.leader_state.respond(to, exists, self.leader_state.leases.depends_on(id), self.effects);
         }
-        let mut row = StoredLease { ttl, ..StoredLease::default() };
+        let granted_at = if has_ended { BEFORE_ANY_LOSS } else { 0 };
+        let mut row = StoredLease { ttl, granted_at, ..StoredLease::default() };
         key_ranges(ranges).for_each(|range| add_range(&mut row.ranges, &range));
         add_range(&mut row.ranges, &self.cross_term.region.range());
         let response = region_response::Result::GrantLease(GrantLeaseResponse { revision: BEFORE });

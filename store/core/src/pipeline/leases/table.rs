@@ -24,8 +24,10 @@ use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
 use braid_world::{sabotage, world};
 
 use super::lease::{LeaseTransition, RenewOutcome, RevokeAttempt, TrackedLease, end};
+pub use clock::{BEFORE_ANY_LOSS, CONFIRM_INTERVAL_MS, LeaseClock};
 use timers::LeaseTimers;
 
+mod clock;
 mod retries;
 #[cfg(test)]
 mod tests;
@@ -70,20 +72,9 @@ struct InFlightLeaseChange {
     transition: LeaseTransition,
 }
 
-/// Whether leases expire. Clients of a closed cluster cannot renew their leases, and the cluster's keys must stay those of its source.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LeaseExpiry {
-    #[default]
-    Running,
-    /// The store has not heard yet whether the cluster is closed. Time passes, but no lease ends.
-    Unknown,
-    /// The cluster is closed. When it opens, every lease gets its full TTL.
-    Suspended,
-}
-
 #[derive(Debug, Default)]
 pub struct LeaseTable {
-    expiry: LeaseExpiry,
+    clock: LeaseClock,
     leases: HashMap<i64, TrackedLease>,
     expiry_timers: LeaseTimers,
     in_flight: VecDeque<InFlightLeaseChange>,
@@ -121,15 +112,6 @@ impl LeaseTable {
             self.set_timers(id);
         }
         revoking
-    }
-
-    pub fn set_expiry(&mut self, expiry: LeaseExpiry, now: u64) {
-        if std::mem::replace(&mut self.expiry, expiry) == LeaseExpiry::Suspended && expiry != LeaseExpiry::Suspended {
-            // Their timers ring too early, and are set again then.
-            for lease in self.leases.values_mut() {
-                lease.deadline = lease.deadline.max(end(now, lease.row.ttl));
-            }
-        }
     }
 
     pub fn len(&self) -> usize {
@@ -175,7 +157,8 @@ impl LeaseTable {
                 Some(lease.row.clone())
             }
             (None, Some(row)) => {
-                self.leases.insert(id, TrackedLease { new: true, ..TrackedLease::new(row, u64::MAX) });
+                let granted_at = Some(row.granted_at).filter(|at| *at == BEFORE_ANY_LOSS);
+                self.leases.insert(id, TrackedLease { new: true, granted_at, ..TrackedLease::new(row, u64::MAX) });
                 None
             }
             (None, None) => None,
@@ -240,13 +223,22 @@ impl LeaseTable {
 
     /// Renews the lease `id` at `now`. Until its grant is applied, no client knows of the lease, so it counts as missing.
     pub fn renew(&mut self, id: i64, now: u64) -> RenewOutcome {
+        if self.leases.get(&id).is_some_and(|lease| self.predates_loss(lease)) {
+            return RenewOutcome::Gone;
+        }
+        let confirmed = self.confirmed(now);
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new) else { return RenewOutcome::Gone };
-        if lease.is_ending() || lease.deadline <= now && self.expiry == LeaseExpiry::Running {
-            sabotage!(L3, return RenewOutcome::Alive(lease.row.ttl));
+        sabotage!(
+            L3,
+            if lease.is_ending() || lease.deadline <= now {
+                return RenewOutcome::Alive(lease.row.ttl);
+            }
+        );
+        if lease.is_ending() || lease.deadline <= confirmed {
             return RenewOutcome::Wait;
         }
         // Also if the answer has to wait for the log: the client has asked in time, so the lease must not end meanwhile.
-        lease.deadline = end(now, lease.row.ttl);
+        (lease.deadline, lease.was_refunded) = (end(now, lease.row.ttl), false);
         // If this leader fails before the item is applied, the next one finds the stored time.
         lease.cleared = lease.cleared && self.in_flight.iter().any(|change| change.id == id);
         if lease.cleared || lease.row.remaining != 0 {
@@ -258,8 +250,8 @@ impl LeaseTable {
 
     /// Returns the leases that have expired at `now`, as many as may be revoked at once, and marks them as due.
     pub fn take_due(&mut self, now: u64) -> Vec<i64> {
-        let mut due = Vec::new();
-        while self.expiring < EXPIRING_MAX && self.expiry == LeaseExpiry::Running {
+        let (mut due, now) = (Vec::new(), self.confirmed(now));
+        while self.expiring < EXPIRING_MAX {
             let Some((at, id)) = self.expiry_timers.take(now) else { break };
             let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.expiry_timer == Some(at)) else { continue };
             lease.expiry_timer = None;
@@ -285,14 +277,14 @@ impl LeaseTable {
 
     /// Whether [`Self::take_due`] has left expired leases behind, because enough revocations were in progress.
     pub fn has_due(&self, now: u64) -> bool {
-        self.expiry_timers.is_due(now)
+        self.expiry_timers.is_due(self.confirmed(now))
     }
 
     /// The leases whose remaining time should be stored at `now`, because more than [`checkpoint_ms`] have passed since it was last stored,
     /// or since the lease was renewed.
     pub fn checkpoints(&mut self, now: u64) -> Vec<i64> {
         let mut rests = Vec::new();
-        while rests.len() < CHECKPOINTS_MAX && self.expiry == LeaseExpiry::Running {
+        while rests.len() < CHECKPOINTS_MAX && !self.has_outage(now) {
             let Some((at, id)) = self.checkpoint_timers.take(now) else { break };
             let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.checkpoint_timer == Some(at)) else {
                 continue;
@@ -313,7 +305,7 @@ impl LeaseTable {
         let rest = |(id, lease): (i64, &TrackedLease)| {
             lease.ttl_to_checkpoint(now, end(0, lease.stored_ttl()) / 3).map(|rest| (id, rest))
         };
-        let checks_max = if self.expiry == LeaseExpiry::Running { UNRENEWED_CHECKS_MAX } else { 0 };
+        let checks_max = if self.has_outage(now) { 0 } else { UNRENEWED_CHECKS_MAX };
         self.iter().take(checks_max).filter_map(rest).take(UNRENEWED_MAX).collect()
     }
 

@@ -51,7 +51,7 @@ impl<'c> ImportedLeases<'c> {
         }
         let lease = |(id, exists): (&i64, &bool)| ImportedLease {
             id: *id,
-            ttl: ttls.get(id).copied().unwrap_or(UNKNOWN_TTL),
+            ttl: ttls.get(id).map_or(UNKNOWN_TTL, |ttl| ttl.saturating_abs()),
             due: Cell::new(exists.then(Instant::now)),
         };
         let mut leases: Vec<ImportedLease> = used.iter().map(lease).collect();

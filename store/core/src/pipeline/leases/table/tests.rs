@@ -284,22 +284,111 @@ fn a_revocation_that_keeps_failing_is_repeated_after_growing_pauses() {
     assert_eq!(tries, [0, 1, 3, 7, 12, 17].map(|second| second * SECOND));
 }
 
-#[test]
-fn no_lease_ends_while_the_cluster_is_closed_and_each_has_its_full_time_afterwards() {
-    let mut table = granted(7, 5, 0);
-    table.set_expiry(LeaseExpiry::Suspended, SECOND);
-    assert_eq!(table.take_due(60 * SECOND), NOBODY);
-    assert_eq!(table.unrenewed(60 * SECOND), [], "the next leader must not find a shorter time");
-    table.set_expiry(LeaseExpiry::Running, 60 * SECOND);
-    assert_eq!(table.take_due(65 * SECOND - 1), NOBODY);
-    assert_eq!(table.take_due(65 * SECOND), [7]);
+fn confirm(table: &mut LeaseTable, now: u64) {
+    table.set_clock(LeaseClock { confirmed: now, ..table.clock }, now);
+}
+
+/// Confirms at each interval from `start` on, until a lease is due. Returns that time.
+fn serve_until_due(table: &mut LeaseTable, start: u64) -> u64 {
+    let mut ticks = (start..start + 3_600 * SECOND).step_by(CONFIRM_INTERVAL_MS as usize);
+    let is_due = |now: &u64| {
+        confirm(table, *now);
+        !table.take_due(*now).is_empty()
+    };
+    ticks.find(is_due).expect("the lease ends")
 }
 
 #[test]
-fn a_lease_ends_as_soon_as_a_restarted_store_hears_that_the_cluster_is_open() {
+fn lease_expires_on_time_while_the_cluster_serves() {
+    assert_eq!(serve_until_due(&mut granted(7, 5, 0), 0), 5 * SECOND);
+}
+
+#[test]
+fn outage_does_not_count_against_a_lease() {
+    // The outage begins just before the deadline, or lasts about as long as the TTL, or much longer.
+    for (start, end, due) in [(4_500, 6_000, 8_000), (1_000, 5_500, 10_500), (1_000, 60_000, 65_000)] {
+        let mut table = granted(7, 5, 0);
+        confirm(&mut table, start);
+        assert_eq!(table.take_due(end), NOBODY);
+        assert_eq!(table.unrenewed(end), [], "the next leader must not find a shorter time");
+        assert_eq!(serve_until_due(&mut table, end), due);
+    }
+}
+
+#[test]
+fn lease_can_be_renewed_until_its_expiry_is_confirmed() {
     let mut table = granted(7, 5, 0);
-    table.set_expiry(LeaseExpiry::Unknown, 0);
-    assert_eq!(table.take_due(9 * SECOND), NOBODY);
-    table.set_expiry(LeaseExpiry::Running, 9 * SECOND);
-    assert_eq!(table.take_due(9 * SECOND), [7]);
+    confirm(&mut table, SECOND);
+    assert_eq!(table.renew(7, 60 * SECOND), RenewOutcome::Alive(5));
+    assert_eq!(serve_until_due(&mut table, 61 * SECOND), 66 * SECOND);
+}
+
+#[test]
+fn repeated_outages_do_not_keep_a_lease_for_ever() {
+    let mut table = granted(7, 5, 0);
+    let is_due = |now: &u64| {
+        confirm(&mut table, *now);
+        !table.take_due(*now).is_empty()
+    };
+    assert_eq!((0..100).map(|outage| outage * 3 * SECOND).find(is_due), Some(33 * SECOND));
+}
+
+#[test]
+fn short_outage_does_not_restart_a_long_ttl() {
+    let mut table = granted(7, 3_000, 0);
+    confirm(&mut table, 2_000 * SECOND);
+    assert_eq!(serve_until_due(&mut table, 2_002 * SECOND), 3_004 * SECOND);
+}
+
+/// Grants the lease `id` for five seconds as the item `seq`, with the bound `bound`. Returns the record in the log.
+fn grant_at(table: &mut LeaseTable, (seq, id): (u64, i64), bound: i64, now: u64) -> StoredLease {
+    let mut written = table.set(seq, id, Some(row(5)), LeaseTransition::Granted);
+    table.stamp(&mut written, bound);
+    table.applied(seq, now);
+    written.lease.expect("a record")
+}
+
+fn set_ended_below(table: &mut LeaseTable, revision: i64, now: u64) {
+    table.set_clock(LeaseClock { ended_below: Some(revision), ..table.clock }, now);
+}
+
+#[test]
+fn lease_from_before_a_loss_is_not_renewed_and_lasts_one_more_ttl() {
+    let mut table = LeaseTable::default();
+    set_ended_below(&mut table, 0, 0);
+    let old = grant_at(&mut table, (1, 7), 99, 0);
+    // The store hears of the loss only after this grant.
+    let new = grant_at(&mut table, (2, 8), 100, 2 * SECOND);
+    set_ended_below(&mut table, 100, 3 * SECOND);
+    assert_eq!([7, 8].map(|id| table.renew(id, 4 * SECOND)), [RenewOutcome::Gone, RenewOutcome::Alive(5)]);
+    assert_eq!(table.take_due(8 * SECOND - 1), NOBODY);
+    assert_eq!(table.take_due(8 * SECOND), [7]);
+    table.set(3, 7, None, LeaseTransition::Gone(None));
+    table.applied(3, 8 * SECOND);
+    grant_at(&mut table, (4, 7), 101, 8 * SECOND);
+    assert_eq!(table.renew(7, 8 * SECOND), RenewOutcome::Alive(5), "the id can be used again");
+
+    let mut next = LeaseTable::load(vec![(7, StoredLease { remaining: 2, ..old }), (8, new)], 0);
+    set_ended_below(&mut next, 100, 0);
+    assert_eq!([7, 8].map(|id| next.renew(id, 0)), [RenewOutcome::Gone, RenewOutcome::Alive(5)]);
+    assert_eq!(next.take_due(2 * SECOND + extension_ms()), [7], "a new leader does not extend it again");
+}
+
+#[test]
+fn every_record_of_a_lease_has_the_revision_of_its_grant() {
+    for (ended_below, given, stored) in [(Some(0), 0, 40), (None, 0, 0), (Some(0), BEFORE_ANY_LOSS, BEFORE_ANY_LOSS)] {
+        let mut table = LeaseTable::default();
+        table.set_clock(LeaseClock { ended_below, ..LeaseClock::default() }, 0);
+        let record = Some(StoredLease { granted_at: given, ..row(5) });
+        // The change is evaluated before the grant has its bound.
+        let mut rows = [
+            table.set(1, 7, record.clone(), LeaseTransition::Granted),
+            table.set(2, 7, record, LeaseTransition::Changed),
+        ];
+        table.stamp(&mut rows[0], 40);
+        table.stamp(&mut rows[1], 50);
+        assert_eq!(rows.map(|row| row.lease.expect("a record").granted_at), [stored; 2]);
+        table.applied(2, 0);
+        assert_eq!(table.renew(7, 0) == RenewOutcome::Gone, given == BEFORE_ANY_LOSS);
+    }
 }
