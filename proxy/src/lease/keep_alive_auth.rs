@@ -10,24 +10,29 @@
 //! | a region does not respond | waiting requests are dropped silently; the last known result stays |
 //!
 //! In the last case, the stream ends with the error if that affects no other lease, or if this proxy cannot get rights from placement. The
-//! client then tries another proxy.
+//! client then tries another proxy. Such an outage must not count against the lease (rule L6), so the check [holds](hold) the lease.
 //!
 //! Rights may change while an allowed request waits for its turn, or may turn out to be outdated when its region answers (rule A1). So
 //! every query is [authorised](KeepAliveCaller::authorize) once more, which usually only compares versions.
 
 use std::collections::{HashMap, VecDeque};
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use braid_auth::Access;
 use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
+use braid_proto::key::KeyRange;
+use braid_proto::pb::{KeepLeaseRequest, LeaseRange, region_request};
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{self, is_outdated_auth};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -41,6 +46,8 @@ const LOG_TARGET: &str = "braid_proxy::auth::keep_alive";
 const CHECKS_MAX: usize = 1_024;
 /// The maximum number of leases with known results. Beyond that, all results are forgotten, except for checks in progress.
 const KNOWN_MAX: usize = 1 << 16;
+/// The pause before each renewal by [`hold`]. It is well below the shortest TTL, and the timeouts of clients.
+const HOLD_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The client of a stream.
 pub struct KeepAliveCaller {
@@ -76,7 +83,7 @@ impl KeepAliveCaller {
     }
 
     /// Runs `renewal`, and fails if the rights in `timeouts` turn out to be outdated. A keep-alive needs no revision, so a bound is
-    /// requested in parallel. While authentication is off, no bound is requested, so that leases outlast an outage of placement.
+    /// requested in parallel. While authentication is off, no bound is requested, so that keep-alives succeed during an outage of placement.
     ///
     /// # Errors
     /// The rights are outdated, or the sequencer does not respond in time.
@@ -93,11 +100,46 @@ impl KeepAliveCaller {
     async fn check(&self, id: i64, timeouts: Timeouts) -> Result<Result<u64, Status>, Status> {
         let version = self.context.auth.version();
         let caller = self.context.auth.caller(&self.credentials, RightsAge::Checked, timeouts).await?;
-        match super::permissions::may_all(&self.context, &caller, Access::Write, &[id], timeouts).await {
+        let ids = [id];
+        let checked = tokio::select! {
+            biased;
+            checked = super::permissions::may_all(&self.context, &caller, Access::Write, &ids, timeouts) => checked,
+            never = hold(&self.context, id, timeouts) => match never {},
+        };
+        match checked {
             Err(why) if why.code() == Code::PermissionDenied || is_outdated_auth(&why) => Err(why),
             checked => Ok(checked.map(|()| version)),
         }
     }
+}
+
+/// Renews the lease `id` whenever a region that may have its keys is unavailable, and tells no client. Nobody can know then whether the
+/// caller may write those keys, and a lease that lasts too long does less harm than one that ends under its holder.
+async fn hold(context: &ProxyContext, id: i64, timeouts: Timeouts) -> Infallible {
+    let renewal = region_request::Op::KeepLease(KeepLeaseRequest { id, ids: Vec::new() });
+    let mut ranges = None;
+    loop {
+        sleep(HOLD_INTERVAL).await;
+        if ranges.is_none() {
+            ranges = Box::pin(super::state(context, id, true, timeouts)).await.ok().map(|state| state.ranges);
+        }
+        if Box::pin(has_outage(context, ranges.as_deref().unwrap_or_default(), timeouts)).await {
+            _ = Box::pin(super::call_lease_region(context, id, &renewal, timeouts)).await;
+        }
+    }
+}
+
+/// Whether a region in `ranges` does not respond to this proxy, or cannot be found.
+async fn has_outage(context: &ProxyContext, ranges: &[LeaseRange], timeouts: Timeouts) -> bool {
+    let timeouts = Timeouts { deadline: timeouts.deadline.min(Instant::now() + HOLD_INTERVAL), ..timeouts };
+    for range in ranges {
+        let span = KeyRange { start: range.start.clone(), end: range.end.clone() };
+        match context.regions.split_by_region(&span, timeouts).await {
+            Ok(routes) if routes.iter().all(|(route, _)| !route.health.has_outage()) => {}
+            _ => return true,
+        }
+    }
+    false
 }
 
 /// The allowed requests of a stream.

@@ -241,6 +241,10 @@ async fn a_user_keeps_leases_of_which_a_key_is_lost() {
         "role add app",
         "role grant-permission app readwrite --from-key !",
         "user grant-role ann app",
+        "user add bob:b",
+        "role add one",
+        &format!("role grant-permission one readwrite -- {}", key_at(true)),
+        "user grant-role bob one",
         "auth enable",
     ] {
         ctl.lines(&line.split(' ').collect::<Vec<_>>());
@@ -250,6 +254,15 @@ async fn a_user_keeps_leases_of_which_a_key_is_lost() {
     let token = auth.authenticate(who).await.expect("the password is right").into_inner().token;
     let mut renewals = Renewals::start(&client, leases.clone(), &token).await;
     renewals.answered_more(&leases, 1).await;
+    let who = AuthenticateRequest { name: "bob".to_owned(), password: "b".to_owned() };
+    let token = auth.authenticate(who).await.expect("the password is right").into_inner().token;
     cluster.process(LOST).kill().expect("it can be killed");
     renewals.answered_more(&leases, ANSWERS).await;
+
+    // On a new stream, the rights of a user with a single key cannot be checked. The lease must last all the same.
+    drop(renewals);
+    let left = || ctl.json(&["--user=root:r", "lease", "timetolive", &format!("{:x}", leases[0])])["ttl"].as_i64();
+    wait_for("the lease to age", || left().filter(|left| *left < TTL - 3));
+    let _unanswered = Renewals::start(&client, vec![leases[0]], &token).await;
+    wait_for("the lease to be held", || left().filter(|left| *left >= TTL - 3));
 }
