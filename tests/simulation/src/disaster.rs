@@ -9,7 +9,7 @@
 //!
 //! 1. A cluster that opens equals its source at the revision that the command has named (`opened`).
 //! 2. A closed cluster gives no client any data (`probes`).
-//! 3. No revision is reused, and no revoked token works again (`opened`, `source_faults`).
+//! 3. No revision is reused, no revoked token works again, and no lease from before a loss is renewed (`opened`, `source_faults`).
 //! 4. A watch never continues across lost writes (`watch`).
 //! 5. Once the faults end, a standby catches up or says why it cannot, and its `health` is true (`standby`).
 

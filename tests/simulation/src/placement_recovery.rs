@@ -3,6 +3,7 @@
 //! Any members are lost, any other one gets the flag, processes are killed at any moment, and the lost ones return at any time. Meanwhile a
 //! client writes and reads at every proxy. It must never be served by an older placement (rule G3), nor get a revision twice (rule G2). No
 //! recovery may lose a user or open a cluster if a member that ran knew better (rule G1), and one placement is left in the end (rule G4).
+//! Its leases must outlast an outage before the loss (rule L6), and must end with the loss (rule L7).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,8 @@ use crate::net::ComputerId;
 use crate::server::{SimDataDir, SimMachine, name};
 use crate::setup::MINUTE;
 use crate::{SimReport, SimSetup, crash, machine, net, panics, seeded_random, yield_budget};
+
+mod leases;
 
 /// The user that is added while one member is off.
 const USER: &str = "added-while-one-was-off";
@@ -151,13 +154,15 @@ impl RecoveryScenario {
         let is_closed = self.servers > 1 && random.below(4) == 0;
         let steps = async {
             self.until("a first put", || self.newest.get() > 0).await?;
+            self.check_lease_over_outage(seed).await?;
+            let old_lease = self.grant(leases::LONG_TTL, "/old").await?;
             if self.servers == 1 {
                 self.lose_log_tail().await?;
             } else {
                 let behind = self.guard(&mut random, is_closed).await?;
                 self.lose_and_recover(&mut random, behind).await?;
             }
-            self.start_all_and_check(is_closed).await
+            self.start_all_and_check(is_closed, old_lease).await
         };
         tokio::select! {
             biased;
@@ -294,7 +299,7 @@ impl RecoveryScenario {
     }
 
     /// Starts everything. Then only one placement may be left, and it serves if the stores that it needs are.
-    async fn start_all_and_check(&self, is_closed: bool) -> ComputerExit {
+    async fn start_all_and_check(&self, is_closed: bool, old_lease: i64) -> ComputerExit {
         for machine in &self.machines {
             self.start(machine.number).await;
         }
@@ -306,13 +311,17 @@ impl RecoveryScenario {
             self.violated("two leaders", format!("{leaders:?} each lead a placement of their own"));
         }
         let has_stores = self.stores > 0 || self.running.borrow().len() as u64 == self.servers;
-        if has_stores && !is_closed { self.serves().await } else { Ok(()) }
+        if has_stores && !is_closed {
+            self.serves().await?;
+            self.check_leases_after_loss(old_lease).await?;
+        }
+        Ok(())
     }
 
     /// Puts a new key at one proxy, and reads the last one at another.
     async fn put_and_read(&self, seed: u64) {
         let mut random = Random::new(seed, 32_000);
-        let proxies: Vec<ComputerId> = self.machines.iter().filter(|it| it.has_proxy()).map(|it| it.number).collect();
+        let proxies = self.proxies();
         let mut any = || -> SimChannel {
             let up: Vec<_> = proxies.iter().filter(|proxy| self.runs(**proxy)).collect();
             connect_to(&name(up.get(random.below(up.len().max(1) as u64) as usize).map_or(1, |proxy| **proxy)))
@@ -367,6 +376,10 @@ impl RecoveryScenario {
 
     fn machine(&self, server: ComputerId) -> &SimMachine {
         &self.machines[server as usize - 1]
+    }
+
+    fn proxies(&self) -> Vec<ComputerId> {
+        self.machines.iter().filter(|it| it.has_proxy()).map(|it| it.number).collect()
     }
 
     fn runs(&self, server: ComputerId) -> bool {

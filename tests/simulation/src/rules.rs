@@ -76,7 +76,7 @@ const fn rare(name: &'static str, situation: fn(SimSetup) -> SimSetup, symptoms:
 }
 
 /// All rules, each with its symptoms.
-pub const RULES: [ProtocolRule; 74] = [
+pub const RULES: [ProtocolRule; 76] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", PlantedBug::Prefetches, &["real time"]),
     rare("R3", restarts, HOLES),
@@ -138,6 +138,8 @@ pub const RULES: [ProtocolRule; 74] = [
     rare("L3", leases, &["before its time"]),
     rare("L4", inherited_leases, &["before its time"]),
     rare("L5", |setup| with_fault_scenario(FaultScenario::LateRevocation, setup), &["living lease"]),
+    recovery("L6", &["outage counted"]),
+    recovery("L7", &["renewed after a loss"]),
     rare("C1", power_cuts, &["forgotten boundary"]),
     line("C2", &["compaction:", UNLIKE_ETCD]),
     line("C3", &[UNLIKE_ETCD]),

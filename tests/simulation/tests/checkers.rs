@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use braid_simulation::faults::FaultScenario;
+use braid_simulation::kinds::ScenarioKind;
 use braid_simulation::planted_bugs::{PlantedBug, found};
 use braid_simulation::rules::{ProtocolRule, RULES};
 use braid_simulation::{SimSetup, run, subprocess};
@@ -66,6 +67,16 @@ fn parse_record(record: &str) -> BTreeMap<&str, u64> {
 #[test]
 fn fault_scenarios_detect_disabled_rules() {
     subprocess::each(&FaultScenario::ALL, is_found_without_its_rule);
+}
+
+#[test]
+fn disasters_detect_a_lease_that_is_renewed_after_a_loss() {
+    let disaster = ScenarioKind::named("disaster").unwrap();
+    let seeds: Vec<u64> = (1..=SEEDS_FOR_A_BUG).collect();
+    let is_noticed = |seed: &u64| {
+        run(SimSetup { broken: Some("L7"), ..disaster.setup(*seed) }).findings().contains("renewed after a loss")
+    };
+    assert!(subprocess::first_matches(&[seeds], is_noticed)[0].is_some());
 }
 
 #[test]

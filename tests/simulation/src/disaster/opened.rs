@@ -87,12 +87,18 @@ impl Disaster {
         }
     }
 
-    /// Checks that the lease of each key exists, with its TTL and its keys. Returns the short leases of the source that have expired.
+    /// Checks that the lease of each key exists, with its TTL and its keys, and cannot be renewed (rule L7). Returns the short leases of
+    /// the source that have expired.
     async fn check_leases(&self, keys: &Keys) -> Outcome<BTreeSet<i64>> {
         let (target, mut expired) = (&self.target.client, BTreeSet::new());
         let attached: BTreeSet<i64> = keys.values().map(|kv| kv.lease).filter(|lease| *lease != 0).collect();
         for id in attached.iter().copied().chain(self.writer.short_leases()).collect::<BTreeSet<_>>() {
-            if !target.renew(id).await? {
+            if target.renew(id).await? {
+                self.violated("renewed after a loss", format!("the target has renewed its source's lease {id}"));
+            }
+            let (ttl, listed) = target.lease(id).await?;
+            // A lease that expires while it is listed may lack its keys.
+            if ttl == 0 || target.lease(id).await?.0 == 0 {
                 let since_opened = computers::elapsed() - self.filling.borrow().first_attempt;
                 if ttl_of(id) == SHORT_TTL && since_opened >= Duration::from_secs(SHORT_TTL as u64) {
                     expired.insert(id);
@@ -101,10 +107,9 @@ impl Disaster {
                 }
                 continue;
             }
-            let (ttl, listed) = target.lease(id).await?;
             let own: BTreeSet<Bytes> = keys.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect();
             // A lease that began and ended between two backups has a TTL that no backup knows.
-            if ttl > 0 && (listed != own || ttl != ttl_of(id) && !self.writer.has_ended(id)) {
+            if listed != own || ttl != ttl_of(id) && !self.writer.has_ended(id) {
                 self.violated(
                     "wrong leases",
                     format!("lease {id} has the TTL {ttl} and {listed:?} instead of {own:?}"),

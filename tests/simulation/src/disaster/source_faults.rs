@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use braid_control::pb::{RecoverRequest, StoreListRequest};
+use tokio::time::sleep;
 use tonic::Status;
 
 use super::commands::Exit;
@@ -14,6 +15,8 @@ use crate::server::number;
 
 /// A standby that works has loaded a backup by then.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(6);
+/// Every store has heard from placement by then.
+const HEARTBEATS: Duration = Duration::from_secs(2);
 
 impl Disaster {
     /// Loses two of three replicas, and continues with one that lacks the last writes. A lone server only recovers its placement.
@@ -47,6 +50,7 @@ impl Disaster {
             self.recover_regions(&lost).await?;
         }
         self.begin_other_history().await?;
+        self.check_leases_have_ended().await?;
         let marker = self.record_history().await?;
         // A placement that has lost nothing just continues, even if it was rolled back before.
         let used = if self.plan.source == SiteShape::SEPARATE_STORES { cache.revision } else { highest };
@@ -54,6 +58,17 @@ impl Disaster {
             self.violated("reused revision", format!("after a recovery, a put has got revision {marker} again"));
         }
         self.resume_watch(&source.client, cache, marker, "a recovery").await
+    }
+
+    /// Checks that no lease from before a recovery can be renewed (rule L7). The caller has the writer's turn.
+    async fn check_leases_have_ended(&self) -> Outcome {
+        sleep(HEARTBEATS).await;
+        for id in self.source.client.metadata().await?.leases {
+            if self.source.client.renew(id).await? {
+                self.violated("renewed after a loss", format!("the recovered source has renewed the lease {id}"));
+            }
+        }
+        Ok(())
     }
 
     /// Copies the data directories, and returns to the copies after some writes. Their revisions are then used again.
