@@ -2,7 +2,8 @@
 //!
 //! 1. Sort the backup's keys, compare them with the cluster, and note the differences ([`plan`]). Large data is sorted on disk.
 //! 2. Raise the cluster's revision above the backup's, if that is requested or the backup is ahead ([`revision`]).
-//! 3. Write the keys that differ, each only if it has not changed since the comparison ([`mod@write`]).
+//! 3. Write the keys that differ, each only if it has not changed since the comparison ([`mod@write`]). Puts follow the order in which the
+//!    keys were created, because running clients act on each: Kubernetes deletes an object that arrives before its owner.
 //! 4. With `--with-leases`, grant the leases and write their keys ([`leases`]).
 //!
 //! No progress is stored: a repeated command finds fewer differences.
@@ -167,7 +168,7 @@ async fn report(client: &CommandClient, request: &ReportRestoreRequest) {
 
 async fn apply(plan: PrefixRestorePlan, leases: &ImportedLeases<'_>, writer: KeyWriter<'_>) -> Result<()> {
     writer.write(plan.deletes.finish()?).await.context(UNFINISHED)?;
-    writer.write(plan.puts.finish()?).await.context(UNFINISHED)?;
+    writer.write_in_order(plan.puts.finish()?).await.context(UNFINISHED)?;
     leases.keep_during(writer.write_in_order(plan.leased_puts.finish()?)).await.context(UNFINISHED)?;
     let (done, conflicts) = writer.finish();
     say(format_args!("{} restored", counted(done, "key", "keys")));

@@ -80,8 +80,8 @@ impl PlanOptions {
 /// The changes to make. The `mod_revision` of each is the one that its key has in the cluster, or 0 if it does not exist.
 pub struct PrefixRestorePlan {
     pub deletes: Sorter,
+    /// Ordered by create revision, like `leased_puts`.
     pub puts: Sorter,
-    /// Ordered by create revision.
     pub leased_puts: Sorter,
     /// The leases of restored keys, and whether the cluster has one of those keys already.
     pub leases: BTreeMap<i64, bool>,
@@ -106,7 +106,7 @@ impl PrefixRestorePlan {
     ) -> Result<Self> {
         let mut plan = Self {
             deletes: Sorter::new(ChangeOrder::Key, RUN_BYTES),
-            puts: Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES),
+            puts: Sorter::new(ChangeOrder::Revision, SNAPSHOT_RUN_BYTES),
             leased_puts: Sorter::new(ChangeOrder::Revision, RUN_BYTES),
             leases: BTreeMap::new(),
             missing: 0,
@@ -186,9 +186,10 @@ impl PrefixRestorePlan {
     }
 
     fn add_put(&mut self, put: KeyValue) -> Result<()> {
-        let (sorter, order) =
-            if put.lease == 0 { (&mut self.puts, 1) } else { (&mut self.leased_puts, put.create_revision) };
-        sorter.add((order, copied(RestoredChange { kv: Some(put), sub: 0, deleted: false })))
+        // Keys that one transaction has created stay in key order.
+        let sub = (self.missing + self.different) as u32;
+        let sorter = if put.lease == 0 { &mut self.puts } else { &mut self.leased_puts };
+        sorter.add((put.create_revision, copied(RestoredChange { kv: Some(put), sub, deleted: false })))
     }
 
     fn add_extra(&mut self, options: &PlanOptions, now: KeyValue) -> Result<()> {

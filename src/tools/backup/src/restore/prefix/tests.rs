@@ -33,6 +33,8 @@ struct Contents {
     has_no_room_for_guards: bool,
     /// It is full from this revision on.
     full_at: Option<i64>,
+    /// The next transaction is not executed.
+    is_busy: bool,
     /// The next response is lost.
     forgets: bool,
     /// Another client puts the same key just before the next plain put.
@@ -49,6 +51,9 @@ impl FakeKv for Cluster {
         }
         if held.has_no_room_for_guards || held.bytes_max.is_some_and(|max| request.encoded_len() > max) {
             return Err(error::REQUEST_TOO_LARGE.into());
+        }
+        if std::mem::take(&mut held.is_busy) {
+            return Err(Status::unavailable("the leader has changed"));
         }
         if held.full_at == Some(held.revision) {
             return Err(error::NO_SPACE.into());
@@ -137,7 +142,7 @@ async fn compare(
 async fn apply(client: &CommandClient, plan: PrefixRestorePlan) -> Result<(u64, u64)> {
     let writer = KeyWriter::new(client, true, plan.missing + plan.different + plan.extra);
     writer.write(plan.deletes.finish()?).await?;
-    writer.write(plan.puts.finish()?).await?;
+    writer.write_in_order(plan.puts.finish()?).await?;
     writer.write_in_order(plan.leased_puts.finish()?).await?;
     Ok(writer.finish())
 }
@@ -209,6 +214,20 @@ async fn batches_shrink_to_the_limits_on_operations_and_bytes() {
 fn only_a_large_plan_without_batches_suggests_them() {
     assert!(batch_advice(false, 10_001).is_some_and(|advice| advice.contains("--batch")));
     assert_eq!([batch_advice(false, 10_000), batch_advice(true, 10_001)], [None, None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_return_in_the_order_of_their_creation_also_if_a_request_is_repeated() {
+    let saved: Vec<_> = (0..300).map(|number| put(1_000 - number, &format!("k{number:04}"), "v", 0)).collect();
+    for (is_batched, transactions) in [(false, 300), (true, 3)] {
+        let (cluster, client) = start();
+        let plan = compare(&client, &PlanOptions::default(), &saved).await.unwrap();
+        let leases = ImportedLeases::new(&client, &plan.leases, &BTreeMap::new());
+        cluster.0.lock().is_busy = true;
+        super::apply(plan, &leases, KeyWriter::new(&client, is_batched, 300)).await.unwrap();
+        let revisions: Vec<i64> = cluster.0.lock().kvs.values().rev().map(|kv| kv.mod_revision).collect();
+        assert!(revisions.is_sorted() && revisions.last() == Some(&transactions), "{revisions:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -39,7 +39,7 @@ const GRPC_TOO_LARGE: &str = "grpc: received message larger than max";
 /// The default of `--max-txn-ops`.
 const BATCH_KEYS_MAX: usize = 128;
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// Transactions in flight, with and without batching.
+/// Transactions in flight if their order does not matter, with and without batching.
 const BATCHES_AT_ONCE: usize = 4;
 const KEYS_AT_ONCE: usize = 32;
 
@@ -69,7 +69,7 @@ impl<'c> KeyWriter<'c> {
         stream::iter(self.batches(changes)).try_for_each_concurrent(self.at_once, |batch| self.write_batch(batch)).await
     }
 
-    /// Gives each key that [`may_be_queued`] a higher revision than all before it.
+    /// Makes no change visible before an earlier one. Each key that [`may_be_queued`] gets a higher revision than all before it.
     pub async fn write_in_order(&self, changes: VersionIter) -> Result<()> {
         stream::iter(self.batches(changes)).try_for_each(|batch| self.write_batch(batch)).await
     }
