@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Audit, HashRequest, RegionEpoch, RegionResponse, region_response};
+use braid_proto::pb::{Audit, FrontierRequest, HashRequest, RegionEpoch, RegionResponse, region_response};
 use braid_store_client::deadline::Timeouts;
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
 
 use crate::engine::HashError;
+use crate::frontier;
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::regions::RegionRegistry;
 use crate::replica_scan::{self, ReadParams};
@@ -34,6 +35,14 @@ pub async fn serve(
     timeout: Duration,
 ) -> RegionResponse {
     let timeouts = Timeouts::within(timeout);
+    if request.at_leader {
+        // A confirmed leader has applied everything that was acknowledged before this request.
+        let question = FrontierRequest { leader: true, ..FrontierRequest::default() };
+        let response = frontier::serve(Arc::clone(&region), question, epoch, timeout).await;
+        if !matches!(response.result, Some(region_response::Result::Frontier(_))) {
+            return response;
+        }
+    }
     let catch_up = match request.catch_up_ms {
         0 => timeouts,
         ms => Timeouts::within(timeout.min(Duration::from_millis(ms.into()))),

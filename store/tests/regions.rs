@@ -235,6 +235,8 @@ async fn a_replica_is_hashed_once_it_has_everything_and_not_before() {
     let newest = cluster.put("last", "v").await;
     let leader = cluster.leader().await;
     let ask = |store, epoch, op| cluster.ask_region(store, 1, epoch, op);
+    let at_leader =
+        || region_request::Op::Hash(HashRequest { revision: newest, at_leader: true, ..Default::default() });
     let whole = ask(leader, EPOCH, hash(newest, b"", b"")).await;
     let region_response::Result::Hash(expected) = whole else { panic!("{whole:?}") };
     assert_eq!((expected.keys, expected.versions), (8, 21));
@@ -257,7 +259,11 @@ async fn a_replica_is_hashed_once_it_has_everything_and_not_before() {
         // In this test it cannot ask how far the leader is, so it cannot know that there is nothing else.
         let beyond = ask(follower, EPOCH, hash(newest + 1, b"", b"")).await;
         assert!(late(&beyond), "{beyond:?}");
+        let refused = ask(follower, EPOCH, at_leader()).await;
+        let region_response::Result::Refusal(refused) = refused else { panic!("{refused:?}") };
+        assert!(matches!(refused.reason, Some(refusal::Reason::NotLeader(_))), "{refused:?}");
     }
+    assert_eq!(ask(leader, EPOCH, at_leader()).await, region_response::Result::Hash(expected));
     // The leader knows that nothing is in progress.
     let beyond = ask(leader, EPOCH, hash(newest + 1, b"", b"")).await;
     assert!(matches!(beyond, region_response::Result::Hash(found) if found == expected), "{beyond:?}");

@@ -384,6 +384,7 @@ impl<'a> ReplicaComparer<'a> {
                 catch_up_ms: plus_round_trips(CATCH_UP).as_millis() as u32,
                 piece_bytes,
                 audit: Some(Box::new(events)),
+                at_leader: false,
             };
             self.fetch_hash(id, self.request(region, region_request::Op::Hash(hash), retries))
         };

@@ -2,7 +2,8 @@
 //!
 //! 1. Take a bound: the newest revision, and the compaction boundary. Validate the client's revision against it.
 //! 2. Ask every region for the hash of what reads at the revision return. If there is a replica in this process, it is used, because
-//!    clients that ask several endpoints want to know whether they have the same data.
+//!    clients that ask several endpoints want to know whether they have the same data. In a closed cluster, leaders are asked instead:
+//!    a restore loads changes at old revisions, so no other replica can tell whether it has them all.
 //! 3. Combine the hashes in key order. Region boundaries, leaders, and what was already dropped from disk make no difference.
 //!
 //! What a read at a revision returns does not change until a later revision is compacted, so its hash is the same before and after its own
@@ -133,6 +134,7 @@ async fn hash_piece(
         catch_up_ms: 0,
         piece_bytes: 0,
         audit: None,
+        at_leader: !context.heartbeater.is_open(),
     });
     let within = |range: &KeyRange| range.contains_range(&piece);
     let region_call = RegionCall { anchor: &piece.start, within, op: &op };

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use braid_proto::etcd::etcdserverpb::{HashKvRequest, HashKvResponse};
-use braid_proto::pb::region_response;
+use braid_proto::etcd::etcdserverpb::{HashKvRequest, HashKvResponse, MemberListRequest};
+use braid_proto::pb::{ClosedBy, region_response};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -55,6 +56,20 @@ async fn the_hash_is_that_of_the_whole_wherever_regions_are_cut() {
     cluster.world.split("e");
     cluster.world.split("b");
     assert_eq!(hash(&mut client, 0).await.expect("served").hash, found.hash);
+}
+
+#[tokio::test]
+async fn only_a_closed_cluster_is_hashed_at_its_leaders() {
+    let (cluster, mut client) = filled().await;
+    let mut members = ClusterClient::new(cluster.channel().await);
+    for (restore, call) in [(false, "hash"), (true, "hash at the leader")] {
+        cluster.placement.word.lock().closed_by = Some(ClosedBy { restore, ..ClosedBy::default() });
+        members.member_list(MemberListRequest { linearizable: true }).await.expect("placement answers");
+        cluster.world.take_calls();
+        assert_eq!(hash(&mut client, 0).await.expect("served").hash, cluster.world.hash_of_all(11).crc);
+        let calls = cluster.world.take_calls();
+        assert_eq!(calls.iter().filter(|made| made.ends_with(call)).count(), 4, "{calls:?}");
+    }
 }
 
 #[tokio::test]

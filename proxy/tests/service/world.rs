@@ -424,6 +424,7 @@ fn op_name(op: Option<&region_request::Op>) -> &'static str {
         Some(region_request::Op::Outcome(_)) => "outcome",
         Some(region_request::Op::Hold(_)) => "hold",
         Some(region_request::Op::Frontier(_)) => "frontier",
+        Some(region_request::Op::Hash(hash)) if hash.at_leader => "hash at the leader",
         Some(region_request::Op::Hash(_)) => "hash",
         Some(region_request::Op::GrantLease(_)) => "grant",
         Some(region_request::Op::KeepLease(_)) => "keep",
@@ -464,7 +465,7 @@ impl State {
         let stale = match &request.op {
             Some(region_request::Op::Read(ReadRequest { range: Some(range), .. })) => range.serializable,
             Some(region_request::Op::Frontier(frontier)) => !frontier.leader,
-            Some(region_request::Op::Hash(_)) => true,
+            Some(region_request::Op::Hash(hash)) => !hash.at_leader,
             _ => false,
         };
         if leader != store && !stale {

@@ -26,6 +26,7 @@ pub fn rule(op: &Op) -> OperationRule {
         Op::Read(_) => LEADER,
         Op::Frontier(hedged_request) if !hedged_request.leader => ANYWHERE,
         Op::Frontier(_) => LEADER,
+        Op::Hash(hash) if hash.at_leader => LEADER,
         Op::Hash(_) | Op::Versions(_) | Op::UsedLeases(_) => ANYWHERE,
         Op::Put(_) | Op::Restore(_) => LEADER_ONCE,
         // If the first one arrives late, it deletes keys that were put after the second (rule L5).

@@ -21,9 +21,6 @@ use crate::restore::load::RestoreTarget;
 
 /// Time between two checks whether the backup is complete.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause before a hash. Any replica may compute it, and if the standby's revision is ahead of its source's, a follower cannot tell whether it
-/// has the last changes.
-const SETTLE: Duration = Duration::from_secs(2);
 
 /// A full backup at whose revision the standby is.
 #[derive(Clone)]
@@ -50,27 +47,25 @@ pub async fn run(target: &RestoreTarget, destination: &Destination, mut reached:
 async fn check(target: &RestoreTarget, destination: &Destination, here: Reached) {
     let Reached { full, recoveries, history_id } = here;
     let shown = destination.shown(full);
-    let hash = async || {
-        sleep(SETTLE).await;
-        calls::hash(&target.client, full.revision, |session, message| target.request(session, message)).await
-    };
-    let found = retry(&hash).await;
+    let found = retry(async || hash_at(target, full.revision).await).await;
     target.needs_history.set(false);
-    let Some(mut found) = found else {
+    let Some(found) = found else {
         return warn(format_args!("the keys were not compared with {shown}, because its revision was compacted"));
     };
     let Some(expected) = retry(async || recorded_hash(destination, full, &history_id).await).await.map(never_zero)
     else {
         return;
     };
-    if found != expected {
-        found = retry(&hash).await.unwrap_or(found);
-    }
     retry(async || report(target, recoveries, Finding::KeysMatch(found == expected)).await).await;
     match found == expected {
         true => say(format_args!("the keys have the hash of {shown}")),
         false => warn(format_args!("the keys have the hash {found:08x}, but {shown} has {expected:08x}")),
     }
+}
+
+/// `None` if `revision` is compacted.
+async fn hash_at(target: &RestoreTarget, revision: i64) -> Result<Option<u32>> {
+    calls::hash(&target.client, revision, |session, message| target.request(session, message)).await
 }
 
 /// Waits out failures of the cluster and the bucket, because a standby whose keys differ loads nothing until a check has ended.
