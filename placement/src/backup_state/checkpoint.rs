@@ -29,7 +29,7 @@ pub fn advance(checkpoint: &mut RestoreCheckpoint, reported: RestoreCheckpoint) 
     }
     // A standby that opened now could get the rest of the later changes while clients use it.
     let has_later_changes = checkpoint.standby.is_some() && progress.sent > new.revision;
-    if new.is_loaded && (has_later_changes || checkpoint.keys_differ) {
+    if new.is_loaded && (has_later_changes || checkpoint.keys_differ && !reported.keys_differ) {
         return;
     }
     if new.revision > progress.revision || new.next_key > progress.next_key || new.sent > progress.sent {
@@ -200,6 +200,16 @@ mod tests {
             advance(&mut checkpoint, at("a", loaded(5)));
             assert_eq!(checkpoint.standby.map(|standby| standby.synced_ms), Some(synced_ms));
             assert_eq!(checkpoint.progress.as_ref().map(|progress| progress.is_loaded), Some(is_match));
+        }
+    }
+
+    #[test]
+    fn standby_whose_keys_differ_is_promoted_with_consent_but_only_with_all_that_was_sent() {
+        let differing = |checkpoint| RestoreCheckpoint { keys_differ: true, ..checkpoint };
+        for (sent, expected) in [(9, revision(5, 9)), (5, loaded(5))] {
+            let mut checkpoint = differing(standby(revision(5, sent)));
+            advance(&mut checkpoint, differing(at("a", loaded(5))));
+            assert_eq!(checkpoint, differing(standby(expected)));
         }
     }
 

@@ -15,7 +15,7 @@ const BEHIND_USUAL: Duration = Duration::from_secs(20);
 /// The first of these that applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StandbyCondition {
-    /// A check of its keys has failed, or a recovery may have lost some. It cannot be promoted.
+    /// A check of its keys has failed, or a recovery may have lost some. It is promoted only with the user's consent.
     Differs,
     /// Its promotion has begun, so it loads nothing more.
     Promoting,

@@ -303,7 +303,8 @@ pub async fn finish(
         // Also before the loading ends, which cannot be undone.
         must_have_metadata(&checkpoint, digest)?;
     }
-    let checkpoint = Box::pin(end_loading(context, checkpoint, &done)).await?;
+    let accepts_wrong_keys = last.accepts_wrong_keys && checkpoint.standby.is_some();
+    let checkpoint = Box::pin(end_loading(context, checkpoint, &done, accepts_wrong_keys)).await?;
     if let Some(digest) = &last.stored_metadata {
         let MetadataContent { part, leases_if_attached } = stored_metadata(context, &source, digest).await?;
         ttls = leases_if_attached.iter().map(|lease| (lease.id, lease.ttl)).collect();
@@ -316,8 +317,8 @@ pub async fn finish(
         true => restoring.make_visible(end).await?,
         false => restoring.continue_above_reads(with_bump(end)).await?,
     };
-    if let Some(expected) = done.keys.filter(|_| !progress_of(&checkpoint).is_counted) {
-        must_have_keys(context, expected).await?;
+    if let Some(expected) = done.keys.filter(|_| !progress_of(&checkpoint).is_counted && !accepts_wrong_keys) {
+        must_have_keys(context, &checkpoint, expected).await?;
         advance(context, &source, RestoreProgress { is_counted: true, ..done }).await?;
     }
     let mut leases_without_ttl = 0;
@@ -367,13 +368,16 @@ async fn end_loading(
     context: &ProxyContext,
     mut checkpoint: RestoreCheckpoint,
     done: &RestoreProgress,
+    accepts_wrong_keys: bool,
 ) -> Result<RestoreCheckpoint, Status> {
     if !is_loaded(&checkpoint) {
         abort_if_written(context, &checkpoint).await?;
-        checkpoint = advance(context, &checkpoint.source, RestoreProgress { is_loaded: true, ..done.clone() }).await?;
+        let (source, progress) = (checkpoint.source, Some(RestoreProgress { is_loaded: true, ..done.clone() }));
+        let reported = RestoreCheckpoint { source, progress, keys_differ: accepts_wrong_keys, ..Default::default() };
+        checkpoint = report_progress(context, reported).await?;
     }
     let stored = progress_of(&checkpoint);
-    if checkpoint.keys_differ {
+    if checkpoint.keys_differ && !accepts_wrong_keys {
         return Err(keys_differ(&checkpoint));
     }
     if !stored.is_loaded || checkpoint.standby.is_some() && stored.revision != done.revision {
@@ -386,12 +390,12 @@ async fn end_loading(
     Ok(checkpoint)
 }
 
-async fn must_have_keys(context: &ProxyContext, expected: u64) -> Result<(), Status> {
+async fn must_have_keys(context: &ProxyContext, checkpoint: &RestoreCheckpoint, expected: u64) -> Result<(), Status> {
     match loaded_keys::count(context).await? {
         keys if keys == expected => Ok(()),
         keys => Err(Status::data_loss(format!(
-            "braid: the cluster has {keys} keys, but the backup has {expected}, so it stays closed: start again with \
-             empty data directories"
+            "braid: the cluster has {keys} keys, but the backup has {expected}, so it stays closed: {}",
+            advice_on_wrong_keys(checkpoint)
         ))),
     }
 }
@@ -471,15 +475,18 @@ fn usable(checkpoint: RestoreCheckpoint) -> Result<RestoreCheckpoint, Status> {
 }
 
 fn keys_differ(checkpoint: &RestoreCheckpoint) -> Status {
-    Status::failed_precondition(match checkpoint.standby {
-        Some(_) if !is_loaded(checkpoint) => {
-            "braid: this standby's keys differ from its backups, or its regions were recovered: make a full backup while \
-             braid restore --follow runs, or start again with empty data directories"
-        }
-        _ => {
-            "braid: regions were recovered during the restore, and may have lost keys: start again with empty data directories"
-        }
-    })
+    let problem = match checkpoint.standby {
+        Some(_) => "this standby's keys differ from its backups, or its regions were recovered",
+        None => "regions were recovered during the restore, and may have lost keys",
+    };
+    Status::failed_precondition(format!("braid: {problem}: {}", advice_on_wrong_keys(checkpoint)))
+}
+
+fn advice_on_wrong_keys(checkpoint: &RestoreCheckpoint) -> &'static str {
+    match checkpoint.standby {
+        Some(_) => "start again with empty data directories, or promote the standby with --accept-wrong-keys",
+        None => "start again with empty data directories",
+    }
 }
 
 /// Whether it is a standby whose source is not known yet.

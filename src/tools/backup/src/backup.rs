@@ -46,7 +46,7 @@ pub mod schedule;
 #[cfg(test)]
 mod tests;
 mod upload;
-mod verify;
+pub mod verify;
 
 /// Makes all files and directories that this process creates private to its user: they contain all data and password hashes.
 pub fn make_private_files() {

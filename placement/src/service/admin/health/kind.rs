@@ -162,7 +162,7 @@ kinds! {
     /// A standby has not had all backups for 90 s, its next backup is 90 s overdue, or it is in its first load. Says why `braid restore
     /// --follow` cannot continue, if that is known.
     StandbyLate = "standby_late",
-    /// A standby's keys differ from the backups, so it cannot be promoted: [repair it](../operations/standby.md#monitor).
+    /// A standby's keys differ from the backups, so it is promoted only with `--accept-wrong-keys`: [repair it](../operations/standby.md#monitor).
     StandbyDiffers = "standby_differs",
     /// Notice: a backup [holds compacted history](../operations/backup.md#held-history) on disk.
     HistoryHeld = "history_held",

@@ -48,8 +48,10 @@ fn evaluate(status: &StandbyStatus, now_ms: u64) -> (Kind, FindingSeverity, Stri
     match condition {
         StandbyCondition::Differs => {
             let text = format!(
-                "{subject} cannot be promoted, because its keys differ from the backups or its regions were recovered: \
-                 run `braid backup create --full` on that cluster, or start the standby again with empty data directories"
+                "{subject} cannot be promoted without --accept-wrong-keys, because its keys differ from the backups, or were \
+                 not compared with them since a recovery of its regions: keep `braid restore --follow` running; if that \
+                 finds a difference, run `braid backup create --full` on the source, or start the standby again with empty \
+                 data directories"
             );
             (Kind::StandbyDiffers, FindingSeverity::Error, text)
         }

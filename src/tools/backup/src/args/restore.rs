@@ -95,6 +95,10 @@ pub struct RestoreArgs {
     #[arg(long, conflicts_with_all = ["follow", "keys"])]
     pub keep_leases: bool,
 
+    /// Promote a standby although its keys differ from its backups, so that some may be missing or outdated, and deleted ones may be back
+    #[arg(long, conflicts_with_all = ["follow", "keys", "branch"])]
+    pub accept_wrong_keys: bool,
+
     /// With --follow: addresses that serve /metrics
     #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
     pub listen_metrics_urls: Vec<Url>,

@@ -161,7 +161,7 @@ async fn check(
     if !is_hashed_at_once {
         let past =
             ChainReader::to(destination.clone(), name.cluster, &|whole| BackupChain::to(whole, name.revision)).await?;
-        hash = world::off_thread(move || hash_chain(&past, &scope)).await??;
+        hash = world::off_thread(move || hash_chain(&past, scope.resume_hint(None))).await??;
     }
     if never_zero(hash) != never_zero(said) {
         bail!("its keys have the hash {hash:08x}, but those of the cluster had {said:08x}");
@@ -203,10 +203,10 @@ fn read_files(
     Ok((read.iter().map(|(changes, _)| changes).sum(), hash.crc))
 }
 
-/// The hash of the keys at the end of `past`.
-fn hash_chain(past: &ChainReader, scope: &VerifyScope) -> Result<u32> {
+/// The hash of the keys at the end of `past`. The progress shows `hint`. Blocks.
+pub fn hash_chain(past: &ChainReader, hint: String) -> Result<u32> {
     let bar = progress::items("hashing changes", Some(past.links.iter().map(|(_, manifest)| manifest.changes).sum()));
-    bar.set_message(scope.resume_hint(None));
+    bar.set_message(hint);
     let mut newer = Sorter::new(ChangeOrder::Key, RUN_BYTES);
     past.read_increments(0, &mut |revision, change| newer.add((revision, change)))?;
     let (mut newer, mut hasher) = (newer.finish()?.peekable(), KeyHasher::default());

@@ -86,6 +86,8 @@ pub struct Ending {
     pub auth_revision: u64,
     /// See [`FinishRestoreRequest::stored_metadata`].
     pub stored_metadata: Option<Bytes>,
+    /// See [`FinishRestoreRequest::accepts_wrong_keys`].
+    pub accepts_wrong_keys: bool,
     pub end: RestoreEnd,
 }
 
@@ -349,7 +351,13 @@ impl RestoreTarget {
         let part =
             Some(RestorePart { users, settings, auth_revision, end: Some(ending.end), ..RestorePart::default() });
         let progress = Some(RestoreProgress { recoveries: self.recoveries.get(), ..loaded.clone() });
-        requests.push(FinishRestoreRequest { progress, stored_metadata, unknown_ttl: UNKNOWN_TTL, ..request(part) });
+        requests.push(FinishRestoreRequest {
+            progress,
+            stored_metadata,
+            unknown_ttl: UNKNOWN_TTL,
+            accepts_wrong_keys: ending.accepts_wrong_keys,
+            ..request(part)
+        });
         let finish = async |session: EndpointSession| {
             let finished =
                 service(&session).finish_restore(self.request(&session, stream::iter(requests.clone()))).await;

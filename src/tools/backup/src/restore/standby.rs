@@ -87,6 +87,15 @@ fn progress_of(checkpoint: &RestoreCheckpoint) -> RestoreProgress {
 #[error("{0}")]
 struct Shortfall(String);
 
+/// The checkpoint says that the keys differ.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the standby's keys differ from its backups, or a recovery of its regions may have lost some: run braid backup create \
+     --full while braid restore --follow runs, or start again with empty data directories; to promote it although keys \
+     may be missing or outdated, specify --accept-wrong-keys"
+)]
+struct WrongKeys;
+
 /// The backups that a standby follows.
 #[derive(Clone)]
 struct StandbySource {
@@ -196,7 +205,9 @@ impl<'r> Round<'r> {
         self.check_history().await?;
         let mut names = self.finished();
         names.retain(|name| !self.broken.contains_key(name));
-        Ok(plan::next(&names, &self.progress(), self.needs_full || self.checkpoint.keys_differ, until))
+        // A promotion gets here with such keys only if the user accepts them.
+        let needs_repair = self.checkpoint.keys_differ && !self.source.is_promotion;
+        Ok(plan::next(&names, &self.progress(), self.needs_full || needs_repair, until))
     }
 
     /// Takes `step`, unless one of its backups turns out to be broken. Incremental backups are loaded up to the revision `until` at most.

@@ -1,7 +1,7 @@
 //! `braid restore --follow`: keeps a standby in step with its backups. Every two seconds, it lists the new ones, loads them, and reports
 //! its recovery point. Whatever fails is reported to the cluster's health, and is tried again from the checkpoint.
 //!
-//! Between two rounds it keeps only timers, so a restart of the command changes no decision.
+//! Between two rounds it keeps only timers and which hashes it has compared, so a restart of the command changes no decision.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::failures::Failures;
 use super::hash_check::{self, Reached};
 use super::history::OtherHistory;
 use super::plan::{self, Step};
-use super::{READ_TIMEOUT, Round, Shortfall, StandbySource, progress_of};
+use super::{READ_TIMEOUT, Round, Shortfall, StandbySource, WrongKeys, progress_of};
 use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
 use crate::backup::destination::Destination;
@@ -79,6 +79,7 @@ pub async fn run(program: &dyn ProgramHooks, args: &RestoreArgs) -> Result<()> {
                 loaded_at: now,
                 compacted_at: now,
                 gap_since: None,
+                checked_recoveries: 0,
                 is_announced: false,
             };
             match tokio::join!(follower.run(), hash_check::run(&target, &source.destination, to_check)).0? {
@@ -206,6 +207,8 @@ struct Follower<'f> {
     compacted_at: Instant,
     /// Since when only a full backup leads on.
     gap_since: Option<Instant>,
+    /// The number of recoveries after which the keys were last compared with the backups.
+    checked_recoveries: u32,
     /// Whether it has said that it has caught up.
     is_announced: bool,
 }
@@ -302,6 +305,13 @@ impl Follower<'_> {
         if round.progress().is_loaded {
             return Ok(());
         }
+        if round.checkpoint.keys_differ && round.progress().recoveries > self.checked_recoveries {
+            let (recoveries, begun) = (round.progress().recoveries, Instant::now());
+            let checked = round.check_recovered_keys().await.inspect_err(|_| *futile += begun.elapsed());
+            checked.context("cannot compare the recovered regions with the backups")?;
+            self.checked_recoveries = recoveries;
+            return Ok(());
+        }
         if !round.needs_full {
             self.check_next_full(&mut round).await?;
             round.store_newest_metadata().await?;
@@ -338,11 +348,7 @@ impl Follower<'_> {
         if !is_chosen {
             round.must_be_latest_cluster(&destination.find_of_others(*cluster, round.newest()?.time).await?)?;
         }
-        ensure!(
-            !round.checkpoint.keys_differ,
-            "the standby's keys differ from its backups, or its regions were recovered, so it cannot be promoted: run \
-             braid backup create --full, or start again with empty data directories"
-        );
+        ensure!(!round.checkpoint.keys_differ, WrongKeys);
         let Some(why) = round.shortfall()? else { return Ok(()) };
         let advice = format!("{why}; unless files are still being replicated, run braid backup create --full");
         bail!(Shortfall(match round.progress().revision {

@@ -1,20 +1,26 @@
 //! Compares a standby with the hash of each full backup, while it keeps loading.
 //!
 //! The standby passes a full backup's revision long before that backup is complete. So it is hashed first, and the manifest is awaited.
+//!
+//! A recovery of the standby's regions may have lost any of its changes, or none. The hash at its revision is then computed from the backups.
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use braid_archive::name::BackupName;
 use braid_common::range_hash::never_zero;
+use braid_control::pb::RestoreProgress;
 use braid_control::pb::standby_report::Finding;
+use braid_world::world;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::failures::Failures;
 use super::follow::report;
-use super::history;
+use super::{Round, checkpoint, history};
 use crate::backup::destination::{BackupCompleteness, Destination};
+use crate::backup::read::{ChainReader, RestorePoint};
+use crate::backup::verify::hash_chain;
 use crate::backup::{say, warn};
 use crate::calls;
 use crate::restore::load::RestoreTarget;
@@ -56,11 +62,43 @@ async fn check(target: &RestoreTarget, destination: &Destination, here: Reached)
     else {
         return;
     };
-    retry(async || report(target, recoveries, Finding::KeysMatch(found == expected)).await).await;
+    retry(async || report_hash(target, recoveries, found, (expected, &shown)).await).await;
+}
+
+impl Round<'_> {
+    /// Compares the keys with the backups if a recovery of regions has put them in doubt. That reads all backups up to their revision.
+    pub(super) async fn check_recovered_keys(&mut self) -> Result<()> {
+        let RestoreProgress { revision, recoveries, is_loaded, .. } = self.progress();
+        if !self.checkpoint.keys_differ || recoveries == 0 || revision == 0 || is_loaded {
+            return Ok(());
+        }
+        let shown = format!("revision {revision} of the backups");
+        say(format_args!("regions were recovered: comparing the keys with {shown}"));
+        let (destination, cluster) = (self.source.destination.clone(), Some(self.source.cluster));
+        let chain = ChainReader::find(destination, cluster, RestorePoint::Revision(revision)).await?;
+        let expected = never_zero(world::off_thread(move || hash_chain(&chain, String::new())).await??);
+        // This lets the cluster read at that revision.
+        self.target.compact().await?;
+        let found = hash_at(self.target, revision).await?.context("another command has loaded later backups")?;
+        report_hash(self.target, recoveries, found, (expected, &shown)).await?;
+        self.checkpoint = checkpoint(self.target).await?.context("the cluster is no longer a standby")?;
+        Ok(())
+    }
+}
+
+/// Tells the cluster and the user whether the keys have the `expected` hash of the backups that are `shown`.
+async fn report_hash(
+    target: &RestoreTarget,
+    recoveries: u32,
+    found: u32,
+    (expected, shown): (u32, &str),
+) -> Result<()> {
+    report(target, recoveries, Finding::KeysMatch(found == expected)).await?;
     match found == expected {
         true => say(format_args!("the keys have the hash of {shown}")),
         false => warn(format_args!("the keys have the hash {found:08x}, but {shown} has {expected:08x}")),
     }
+    Ok(())
 }
 
 /// `None` if `revision` is compacted.

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::history::OtherHistory;
-use super::{READ_TIMEOUT, Round, Shortfall, StandbySource, metadata, progress_of};
+use super::{READ_TIMEOUT, Round, Shortfall, StandbySource, WrongKeys, metadata, progress_of};
 use crate::args::restore::RestoreArgs;
 use crate::backup::destination::{Destination, is_timeout};
 use crate::backup::point_in_time::{self, RestoredMetadata, UNKNOWN_TTL};
@@ -36,7 +36,8 @@ pub async fn run_if_standby(client: &Arc<CommandClient>, args: &RestoreArgs, las
         return Ok(false);
     }
     let (target, was_loaded) = (super::target(Arc::clone(client), cluster), progress_of(&checkpoint).is_loaded);
-    let mut promotion = Promotion { target: &target, args, cluster, was_loaded, is_contended: false };
+    let mut promotion =
+        Promotion { target: &target, args, cluster, was_loaded, is_contended: false, is_refused: false };
     if !last.is_unfinished {
         return Ok(was_loaded && promotion.is_repeated(checkpoint).await?);
     }
@@ -46,9 +47,7 @@ pub async fn run_if_standby(client: &Arc<CommandClient>, args: &RestoreArgs, las
     );
     for attempt in 1.. {
         let Err(why) = promotion.attempt().await else { break };
-        let is_final =
-            is_timeout(&why) || why.is::<OtherHistory>() || why.is::<NoResponseError>() || why.is::<AuthDeniedError>();
-        if is_final || attempt == ATTEMPTS {
+        if promotion.is_refused || is_timeout(&why) || is_final(&why) || attempt == ATTEMPTS {
             return Err(why.context(NOT_PROMOTED));
         }
         sleep(BACKOFF.after(attempt)).await;
@@ -64,6 +63,8 @@ struct Promotion<'p> {
     was_loaded: bool,
     /// Whether `--follow` has loaded later changes before the cluster could be opened.
     is_contended: bool,
+    /// Whether the cluster has refused to open for any other reason.
+    is_refused: bool,
 }
 
 /// What a standby is opened with.
@@ -141,7 +142,7 @@ impl Promotion<'_> {
             bump: bump.cast_signed(),
             keep_leases: self.args.keep_leases,
         };
-        let (ending, time) = match &others {
+        let (mut ending, time) = match &others {
             Some((others, time)) => {
                 self.target.use_secret(&others.standby_secret);
                 (Ending::of_content(others.content(), end), *time)
@@ -151,12 +152,13 @@ impl Promotion<'_> {
                 (Ending { stored_metadata, end, ..Ending::default() }, metadata::exact(&checkpoint).map(|it| it.time))
             }
         };
+        ending.accepts_wrong_keys = self.args.accept_wrong_keys;
         let of = time.map_or_else(String::new, |time| format!(" of {}", format_time(time)));
         say(format_args!("promoting the standby at revision {revision}{of}"));
-        let restored = self.target.finish(&ending, &done).await?.map_err(|status| {
-            self.is_contended |= status.code() == Code::OutOfRange;
-            anyhow!("{}", status.message())
-        })?;
+        let finished = self.target.finish(&ending, &done).await;
+        let is_overtaken = matches!(&finished, Ok(Err(status)) if status.code() == Code::OutOfRange);
+        (self.is_contended, self.is_refused) = (self.is_contended || is_overtaken, !is_overtaken);
+        let restored = finished?.map_err(|status| anyhow!("{}", status.message()))?;
         warnings.into_iter().chain(others.into_iter().flat_map(|(others, _)| others.doubts(&[]))).for_each(warn);
         if restored.leases_without_ttl > 0 {
             let leases = counted(restored.leases_without_ttl, "lease", "leases");
@@ -164,12 +166,22 @@ impl Promotion<'_> {
                 "{leases} with keys ended before a backup recorded their TTL: they get {UNKNOWN_TTL} seconds"
             ));
         }
-        say_restored((counted(done.keys.unwrap_or_default(), "key", "keys"), "backup", revision), &ending, &restored);
+        let mut keys = counted(done.keys.unwrap_or_default(), "key", "keys");
+        if self.args.accept_wrong_keys {
+            warn("keys may be missing or outdated, and deleted ones may be back: check them before clients connect");
+            keys = format!("what the standby has of {keys}");
+        }
+        say_restored((keys, "backup", revision), &ending, &restored);
         Ok(())
+    }
+
+    fn must_accept_keys(&self, checkpoint: &RestoreCheckpoint) -> Result<(), WrongKeys> {
+        if checkpoint.keys_differ && !self.args.accept_wrong_keys { Err(WrongKeys) } else { Ok(()) }
     }
 
     /// For `--offline`.
     fn as_stored(&self, checkpoint: RestoreCheckpoint) -> Result<Opening> {
+        self.must_accept_keys(&checkpoint)?;
         let RestoreProgress { revision, sent, .. } = progress_of(&checkpoint);
         ensure!(
             revision > 0 && sent <= revision,
@@ -222,6 +234,12 @@ impl Promotion<'_> {
         let others = source.destination.find_of_others(self.cluster, round.newest()?.time).await?;
         round.must_be_latest_cluster(&others).map_err(|why| Shortfall(why.to_string()))?;
         round.find_secret().await?;
+        if !self.args.accept_wrong_keys
+            && let Err(why) = round.check_recovered_keys().await
+        {
+            warn(format_args!("cannot compare the recovered regions with the backups: {why:#}"));
+        }
+        self.must_accept_keys(&round.checkpoint)?;
         loop {
             if let Some(step) = round.plan(until).await? {
                 round.take(step, until).await?;
@@ -283,8 +301,6 @@ impl Promotion<'_> {
             true => (self.was_loaded && !has_newest).then(|| {
                 format!("an interrupted promotion has ended the loading, so it cannot load {}", round.shown(newest))
             }),
-            // The cluster rejects the promotion, and says why.
-            false if round.checkpoint.keys_differ => None,
             false => round.shortfall()?,
         };
         // An older state may not be what the user wants.
@@ -311,9 +327,14 @@ impl Promotion<'_> {
     }
 }
 
+/// Whether every further attempt would fail in the same way.
+fn is_final(why: &anyhow::Error) -> bool {
+    why.is::<OtherHistory>() || why.is::<WrongKeys>() || why.is::<NoResponseError>() || why.is::<AuthDeniedError>()
+}
+
 /// Names `--offline`, unless the error has other advice or is not about the backups.
 fn offer_offline(why: anyhow::Error) -> anyhow::Error {
-    if why.is::<Shortfall>() || why.is::<OtherHistory>() || why.is::<NoResponseError>() || why.is::<AuthDeniedError>() {
+    if why.is::<Shortfall>() || is_final(&why) {
         return why;
     }
     why.context("it cannot load the last backups; --offline promotes it with what it has")
