@@ -21,7 +21,9 @@ pub fn next_revision(known: i64, unix_ms: u64) -> i64 {
     next_revision_with_bump(known, SKIPPED, unix_ms)
 }
 
-/// The same if an operator has asked to skip `bump` revisions. More than [`SKIPPED`] are skipped in any case.
+/// The same with `bump` revisions instead of [`SKIPPED`]. A larger number is skipped in any case.
+///
+/// `Gate::Since0_8`: only commands of 0.7.0 leave another number than [`SKIPPED`] to the clock.
 pub fn next_revision_with_bump(known: i64, bump: i64, unix_ms: u64) -> i64 {
     let by_clock = i64::try_from(elapsed_ms(unix_ms)).unwrap_or(i64::MAX).saturating_mul(REVISIONS_PER_MS);
     let bumped = known.saturating_add(bump);

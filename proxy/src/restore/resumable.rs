@@ -315,6 +315,7 @@ pub async fn finish(
     let revision = match checkpoint.is_migration && end.bump == 0 {
         // No client has read here, and etcd can only follow back if no revision is skipped.
         true => restoring.make_visible(end).await?,
+        false if last.has_explicit_bump => restoring.continue_above_reads(end).await?,
         false => restoring.continue_above_reads(with_bump(end)).await?,
     };
     if let Some(expected) = done.keys.filter(|_| !progress_of(&checkpoint).is_counted && !accepts_wrong_keys) {

@@ -128,7 +128,7 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
         return Ok(());
     };
     let mut loaded = target.load(&source, &mut scan, begun, None).await.context(UNFINISHED)?;
-    let ending = Ending::of_scan(scan, end);
+    let ending = Ending { has_explicit_bump: args.bump_revision.is_some(), ..Ending::of_scan(scan, end) };
     let mut finished = target.finish(&ending, &loaded).await.context(UNFINISHED)?;
     if finished.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
         let shared = Arc::clone(&source);

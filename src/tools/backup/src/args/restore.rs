@@ -107,7 +107,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     pub skip_hash_check: bool,
 
-    /// Skip revisions above all backups, so that none is reused; 0 skips none [default: up to a revision that is derived from the time; with
+    /// Skip this many revisions above all backups; it must exceed the number of lost writes, or revisions are reused. 0 skips none [default: up to a revision that is derived from the time; with
     /// --prefix, --from or --to: 1000000 if the backup is ahead of the cluster]
     #[arg(long, value_name = "COUNT")]
     pub bump_revision: Option<u64>,

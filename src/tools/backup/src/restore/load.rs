@@ -88,6 +88,8 @@ pub struct Ending {
     pub stored_metadata: Option<Bytes>,
     /// See [`FinishRestoreRequest::accepts_wrong_keys`].
     pub accepts_wrong_keys: bool,
+    /// See [`FinishRestoreRequest::has_explicit_bump`].
+    pub has_explicit_bump: bool,
     pub end: RestoreEnd,
 }
 
@@ -356,6 +358,7 @@ impl RestoreTarget {
             stored_metadata,
             unknown_ttl: UNKNOWN_TTL,
             accepts_wrong_keys: ending.accepts_wrong_keys,
+            has_explicit_bump: ending.has_explicit_bump,
             ..request(part)
         });
         let finish = async |session: EndpointSession| {

@@ -153,6 +153,7 @@ impl Promotion<'_> {
             }
         };
         ending.accepts_wrong_keys = self.args.accept_wrong_keys;
+        ending.has_explicit_bump = self.args.bump_revision.is_some();
         let of = time.map_or_else(String::new, |time| format!(" of {}", format_time(time)));
         say(format_args!("promoting the standby at revision {revision}{of}"));
         let finished = self.target.finish(&ending, &done).await;
