@@ -122,6 +122,9 @@ async fn fill(args: &RestoreArgs, source: Arc<BackupSource>, client: Option<Arc<
     scan.warnings.iter().for_each(warn);
     let summary = scan.summary;
     let end = end(args, &summary, source.bumped_revision(summary.revision, args.full_bump()).await?)?;
+    if let Some(url) = &args.branch {
+        branch::keep_readable(&mut scan.users.users, url)?;
+    }
     target.protect(&scan.users);
     let Some(begun) = target.begin(false, None).await? else {
         say(RESTORED_ALREADY);

@@ -1,16 +1,23 @@
 //! `braid restore --branch`: serves a moment of the past as a temporary cluster, in this process and in a temporary directory.
+//!
+//! A branch has no TLS, so users can only log in with passwords.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use braid_command::security::EndpointDialler;
+use braid_control::pb::UserChange;
+use braid_control::pb::user_change::Change;
 use braid_proto::url::{EndpointArg, Url};
 use tonic::transport::Endpoint;
 
 use super::source::BackupSource;
 use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
+use crate::backup::{say, warn};
 
 /// Time between two checks whether it is listening.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -29,11 +36,69 @@ pub async fn run(program: &dyn ProgramHooks, mut args: RestoreArgs, source: Arc<
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         super::fill(&args, source, None).await?;
-        crate::backup::say(format_args!("served at {url} until Ctrl-C, then deleted"));
+        say(format_args!("served at {url} until Ctrl-C, then deleted"));
         std::future::pending::<Result<()>>().await
     };
     tokio::select! {
         ended = program.serve_cluster(&url, dir.path().join("data")) => ended,
         failed = filled => failed,
+    }
+}
+
+/// Leaves authentication off if no user with the role root has a password, because nobody could read all keys.
+///
+/// # Errors
+/// Other machines could then read the branch at `url` without a login.
+pub fn keep_readable(users: &mut Vec<UserChange>, url: &Url) -> Result<()> {
+    let (mut roots, mut with_password, mut has_auth) = (BTreeSet::new(), BTreeSet::new(), false);
+    for change in users.iter().filter_map(|change| change.change.as_ref()) {
+        match change {
+            Change::GrantRole(grant) if grant.role == "root" => _ = roots.insert(&grant.user),
+            Change::AddUser(add) if !add.hashed_password.is_empty() => _ = with_password.insert(&add.name),
+            Change::Enable(_) => has_auth = true,
+            _ => {}
+        }
+    }
+    if !has_auth || !roots.is_disjoint(&with_password) {
+        return Ok(());
+    }
+    let why = "a branch accepts no certificates, and no user with the role root has a password";
+    let address = url.host().trim_matches(['[', ']']).parse::<IpAddr>();
+    ensure!(
+        url.host() == "localhost" || address.is_ok_and(|address| address.is_loopback()),
+        "{why}, so it would serve all keys at {url} without a login: specify a loopback address or a socket in --branch"
+    );
+    warn(format_args!("{why}, so authentication stays off: every user of this machine can read the branch"));
+    users.retain(|change| !matches!(change.change, Some(Change::Enable(_))));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::etcd::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+
+    use super::*;
+
+    /// Whether the branch has authentication if root has only a certificate, and the user with a password has `role`.
+    fn has_auth(role: &str, url: &str) -> Result<bool> {
+        let user = |(name, hash, role): (&str, &str, &str)| {
+            let add = AuthUserAddRequest { name: name.into(), hashed_password: hash.into(), ..Default::default() };
+            [Change::AddUser(add), Change::GrantRole(AuthUserGrantRoleRequest { user: name.into(), role: role.into() })]
+        };
+        let changes = [("root", "", "root"), ("ann", "AAAA", role)].into_iter().flat_map(user);
+        let changes = changes.chain([Change::Enable(AuthEnableRequest {})]);
+        let mut users: Vec<_> = changes.map(|change| UserChange { change: Some(change) }).collect();
+        keep_readable(&mut users, &Url::or_socket(url)?)?;
+        Ok(users.iter().any(|change| matches!(change.change, Some(Change::Enable(_)))))
+    }
+
+    #[test]
+    fn branch_needs_no_login_only_on_this_machine_and_if_root_cannot_log_in() {
+        for local in ["http://127.0.0.1:1", "http://localhost:1", "http://[::1]:1", "unix:///run/branch"] {
+            assert_eq!(["app", "root"].map(|role| has_auth(role, local).ok()), [Some(false), Some(true)], "{local}");
+        }
+        for public in ["http://0.0.0.0:1", "http://[::]:1", "http://192.0.2.1:1", "http://host.example:1"] {
+            assert_eq!(["app", "root"].map(|role| has_auth(role, public).ok()), [None, Some(true)], "{public}");
+        }
     }
 }
