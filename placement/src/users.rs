@@ -31,7 +31,7 @@ use crate::peer_credential;
 use crate::state::{PlacementApplyResult, PlacementState};
 use crate::state_machine::ProposeError;
 
-pub mod source_root;
+pub mod source_users;
 
 /// How long a proxy's request waits for a change. The proxy then sends the next one at once.
 const HOLD: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@
 //!
 //! Reads do not see these keys until the sequencer has moved beyond them. So if the restore ends early, the cluster looks empty, and
 //! regions with such keys accept no writes (`store::region::effects`). Leases are restored after the keys, and none expires until the cluster
-//! opens. If the source has authentication enabled, its user root arrives before the first key, and the others before the cluster opens.
+//! opens. If the source has authentication enabled, its administrators arrive before the first key, and the other users before the cluster opens.
 //!
 //! The newest revision of a cluster without any write can be higher than those of the keys, because it rises with every change of
 //! placement's leader. Reads have been told then that there is nothing up to there. So the cluster always continues above it. Until then,
@@ -24,7 +24,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_auth::{ROOT, RequiredPermissions};
+use braid_auth::RequiredPermissions;
 use braid_common::pool::explain;
 use braid_control::audit::Audited;
 use braid_control::loss;
@@ -135,10 +135,10 @@ impl RestoreService {
         Ok((secret, request.into_inner()))
     }
 
-    /// Whether the caller is logged in as the user root. Unlike a check of its rights, this audits no denial.
+    /// Whether the caller has the role root. Unlike a check of its rights, this audits no denial.
     fn is_root<T>(&self, request: &Request<T>) -> bool {
         let user = self.context.auth.known_user(request.metadata().as_ref(), request.extensions().get());
-        user.is_some_and(|user| *user == *ROOT)
+        user.is_some_and(|user| self.context.auth.read(|auth_store| auth_store.require_root(&user).is_ok()))
     }
 }
 
@@ -579,6 +579,8 @@ where
     }
 }
 
+/// `Gate::Since0_8`: only the replay of users enables authentication in this way.
+///
 /// Makes a change of users, and repeats it for a while if placement does not accept it because of a server that has just stopped.
 async fn until_accepted<T, F>(change: impl Fn() -> F) -> Result<T, ClientError>
 where

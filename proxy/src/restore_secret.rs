@@ -1,7 +1,7 @@
 //! The secret with which a command fills a cluster whose source has users. Placement stores the secret's hash.
 //!
 //! Only the secret lets a caller read what is loaded, or open the cluster with other users. It also replaces the command's login, because
-//! the cluster has no user but root until it opens, and root's password changes with the source's.
+//! the cluster has only administrators until it opens, and their passwords change with the source's.
 
 use braid_control::admin::RESTORE_SECRET;
 use braid_control::pb::{CheckpointRestoreRequest, RestoreCheckpoint};

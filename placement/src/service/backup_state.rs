@@ -17,7 +17,7 @@ use crate::backup_state::{self, checkpoint, marks};
 use crate::context::PlacementContext;
 use crate::membership::change::{self, MemberListChangeError};
 use crate::state::PlacementState;
-use crate::users::{AuthChangeError, source_root};
+use crate::users::{AuthChangeError, source_users};
 
 /// Commits the operation that `decide` returns, if any, one change at a time. All of them can be repeated.
 async fn commit(
@@ -68,12 +68,12 @@ async fn close_for_restore(context: &PlacementContext, term: Term) -> Result<(),
 }
 
 /// Every cause may pass, so the command repeats its call.
-fn root_not_copied(error: AuthChangeError) -> Status {
+fn users_not_copied(error: AuthChangeError) -> Status {
     let why = match error {
         AuthChangeError::Judged(error) => error.message.to_owned(),
         AuthChangeError::NotYet(why) | AuthChangeError::NotDone(why) | AuthChangeError::Unknown(why) => why,
     };
-    Status::unavailable(format!("braid: cannot enable authentication with the source's user root: {why}"))
+    Status::unavailable(format!("braid: cannot copy the source's users: {why}"))
 }
 
 /// Tells an unfinished restore that a recovery may lose what it has loaded.
@@ -201,10 +201,14 @@ impl BackupState for PlacementService {
                 close_for_restore(&self.context, term).await?;
             }
             // After the edit, with which a standby takes its secret. Without a secret, its command would be locked out.
-            if let Some(root) = &request.root {
-                let copied = Box::pin(source_root::copy(&self.context, term, &secret_digest, root)).await;
-                copied.map_err(root_not_copied)?;
+            if let Some(root) = request.root {
+                let copied =
+                    Box::pin(source_users::copy_administrators(&self.context, term, &secret_digest, root)).await;
+                copied.map_err(users_not_copied)?;
             }
+        }
+        if let Some((term, users)) = term.zip(request.users) {
+            Box::pin(source_users::install(&self.context, term, users)).await.map_err(users_not_copied)?;
         }
         let (checkpoint, is_unfinished) = self.context.replica.read(|state| {
             let mut checkpoint = state.restore().checkpoint.clone();

@@ -1,11 +1,12 @@
 //! Changes to the book. The checks are in etcd's order, so a request with two errors gets the same one.
 
+use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_control::pb::TokenKey;
 use braid_control::pb::user_change::Change;
+use braid_control::pb::{TokenKey, UserChanges};
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::authpb::Permission;
 use braid_proto::etcd::etcdserverpb::{
@@ -48,6 +49,7 @@ impl AuthStore {
             Change::RevokePermission(revoke) => self.revoke_permission(&revoke),
             Change::TokenKey(key) => Ok(self.add_key(key)),
             Change::VoidTokens(revision) => Ok(self.void_tokens(revision)),
+            Change::Replace(users) => self.replace(users),
         }?;
         if !changed.is_empty() {
             self.changes += u64::from(counts);
@@ -63,7 +65,7 @@ impl AuthStore {
     /// Whether every request that is allowed now is also allowed after `change`.
     fn is_harmless(&self, change: &Change) -> bool {
         match change {
-            Change::Enable(_) => false,
+            Change::Enable(_) | Change::Replace(_) => false,
             _ if !self.enabled => true,
             Change::AddUser(_) | Change::AddRole(_) | Change::GrantRole(_) => true,
             // A permission replaces the one for the same keys, which may allow more.
@@ -105,6 +107,36 @@ impl AuthStore {
         self.changes = self.changes.max(revision.min(REVISION_MAX).saturating_sub(2));
         self.tokens_since = self.next_revision();
         vec![AuthRowKey::Settings]
+    }
+
+    /// Touches only the rows that differ, so a user whose password stays also keeps its tokens.
+    fn replace(&mut self, users: UserChanges) -> ChangedRows {
+        let mut wanted = Self::default();
+        for change in users.changes.into_iter().filter_map(|change| change.change) {
+            wanted.apply(change)?;
+        }
+        let mut changed = match wanted.enabled {
+            true => Vec::from_iter((!std::mem::replace(&mut self.enabled, true)).then_some(AuthRowKey::Settings)),
+            false => self.disable(),
+        };
+        for name in BTreeSet::from_iter([self.role_names(), wanted.role_names()].concat()) {
+            let role = wanted.roles.remove(&name);
+            if role.as_ref() != self.roles.get(&name) {
+                self.set_role(&name, role);
+                changed.push(AuthRowKey::Role(name));
+            }
+        }
+        for name in BTreeSet::from_iter([self.user_names(), wanted.user_names()].concat()) {
+            let user = wanted.users.remove(&name).map(|user| {
+                let kept = self.users.get(&name).filter(|found| found.password == user.password);
+                UserEntry { since: kept.map_or(self.next_revision(), |found| found.since), ..user }
+            });
+            if user.as_ref() != self.users.get(&name) {
+                self.set_user(&name, user);
+                changed.push(AuthRowKey::User(name));
+            }
+        }
+        Ok(changed)
     }
 
     fn add_key(&mut self, key: TokenKey) -> Vec<AuthRowKey> {

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_control::pb::TokenKey;
 use braid_control::pb::user_change::Change;
+use braid_control::pb::{TokenKey, UserChange, UserChanges};
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::authpb::{Permission, UserAddOptions, permission::Type};
 use braid_proto::etcd::etcdserverpb::*;
@@ -47,6 +47,21 @@ fn some_change(random: &mut TestRng) -> Change {
     }
 }
 
+fn replacement(changes: impl IntoIterator<Item = Change>) -> Change {
+    Change::Replace(UserChanges {
+        changes: changes.into_iter().map(|change| UserChange { change: Some(change) }).collect(),
+    })
+}
+
+/// Usually one change, and sometimes a replacement of everything, of which a few are invalid.
+fn some_change_or_replacement(random: &mut TestRng) -> Change {
+    if random.below(20) > 0 {
+        return some_change(random);
+    }
+    let (mut model, is_checked) = (Model::default(), random.below(5) > 0);
+    replacement((0..100).map(|_| some_change(random)).filter(|change| model.apply(change).is_ok() || !is_checked))
+}
+
 /// A simple model: roles with their permissions, users with their roles.
 #[derive(Default)]
 struct Model {
@@ -67,6 +82,12 @@ impl Model {
                 if self.enabled { Ok(()) } else { Err(error::ROOT_ROLE_NOT_EXIST) }
             }
             Change::Enable(_) | Change::TokenKey(_) | Change::VoidTokens(_) => Ok(()),
+            Change::Replace(users) => {
+                let mut new = Self::default();
+                users.changes.iter().flat_map(|change| &change.change).try_for_each(|change| new.apply(change))?;
+                *self = new;
+                Ok(())
+            }
             Change::Disable(_) => {
                 self.enabled = false;
                 Ok(())
@@ -181,7 +202,7 @@ fn random_changes_come_to_what_a_simple_model_says() {
         let (mut random, mut auth_store, mut model) = (TestRng::new(seed), AuthStore::default(), Model::default());
         let mut follower = AuthStore::default();
         for step in 0..120 {
-            let change = some_change(&mut random);
+            let change = some_change_or_replacement(&mut random);
             let (before, context) = (auth_store.clone(), format!("seed {seed}, step {step}: {change:?}"));
             let expected = model.apply(&change);
             let changed = auth_store.apply(change);
@@ -258,18 +279,40 @@ fn only_a_change_that_can_take_a_right_away_raises_the_restricting_version() {
     };
     let (mut random, mut auth_store, mut harmless) = (TestRng::new(1), AuthStore::default(), 0);
     for _ in 0..5_000 {
-        let (before, change) = (auth_store.clone(), some_change(&mut random));
+        let (before, change) = (auth_store.clone(), some_change_or_replacement(&mut random));
         _ = auth_store.apply(change.clone());
         if auth_store.version() > before.version() && auth_store.restricting_version() == before.restricting_version() {
             harmless += u32::from(auth_store.is_enabled());
             assert!(allowed(&before).into_iter().zip(allowed(&auth_store)).all(|(was, is)| is || !was), "{change:?}");
         } else if auth_store.version() > before.version() {
-            assert!(auth_store.is_enabled() || before.is_enabled(), "nobody needs rights: {change:?}");
+            let is_replacement = matches!(change, Change::Replace(_));
+            assert!(
+                is_replacement || auth_store.is_enabled() || before.is_enabled(),
+                "nobody needs rights: {change:?}"
+            );
             assert!(!matches!(change, Change::AddUser(_) | Change::AddRole(_) | Change::GrantRole(_)), "{change:?}");
             assert_eq!(auth_store.restricting_version(), auth_store.version());
         }
     }
     assert!(harmless > 20, "only {harmless} harmless changes while authentication was enabled");
+}
+
+#[test]
+fn replacement_is_one_change_and_voids_only_the_tokens_of_other_passwords() {
+    let users = |hash: &str| {
+        let add = |number| {
+            let hashed_password = if number == 0 { hash } else { "AAAA" }.to_owned();
+            Change::AddUser(AuthUserAddRequest { name: format!("n{number}"), hashed_password, ..Default::default() })
+        };
+        replacement((0..10_000).map(add))
+    };
+    let mut auth_store = AuthStore::default();
+    assert_eq!(auth_store.apply(users("AAAA")).map(|rows| rows.len()), Ok(10_001));
+    assert_eq!((auth_store.apply(users("AAAA")), auth_store.version()), (Ok(Vec::new()), 1));
+    let issued = auth_store.revision();
+    assert_eq!(auth_store.apply(users("BBBB")), Ok(vec![AuthRowKey::Settings, AuthRowKey::User("n0".to_owned())]));
+    assert_eq!(["n0", "n1"].map(|name| auth_store.is_token_valid(name, issued)), [false, true]);
+    assert!(auth_store.is_token_valid("n0", auth_store.revision()));
 }
 
 #[test]

@@ -151,7 +151,7 @@ pub async fn load(
         let caller =
             RestoreCheckpoint { source: source.clone(), secret_digest: secret_digest.clone(), ..Default::default() };
         let change = Some(Change::Advance(caller));
-        send(context, CheckpointRestoreRequest { change, with_metadata: false, root: request.root }).await?;
+        send(context, CheckpointRestoreRequest { change, root: request.root, ..Default::default() }).await?;
     }
     let reported =
         RestoreCheckpoint { source, progress: Some(progress), metadata, secret_digest, ..RestoreCheckpoint::default() };
@@ -537,7 +537,10 @@ async fn ask_placement(context: &ProxyContext, change: Option<Change>) -> Result
     send(context, CheckpointRestoreRequest { change, ..Default::default() }).await
 }
 
-async fn send(context: &ProxyContext, request: CheckpointRestoreRequest) -> Result<CheckpointRestoreResponse, Status> {
+pub async fn send(
+    context: &ProxyContext,
+    request: CheckpointRestoreRequest,
+) -> Result<CheckpointRestoreResponse, Status> {
     let timeouts = timeouts();
     let asked = context.placement.checkpoint_restore(request, timeouts.deadline).await;
     asked.map_err(|error| placement_unavailable(error, timeouts))

@@ -1,34 +1,31 @@
 //! Gives a cluster that is being filled exactly the users and roles of its source.
 //!
-//! The cluster may have the source's root already, and an earlier attempt may have left more. If all of that is the source's, the rest is
-//! added. Otherwise it is deleted first: it comes from another moment of the source, or from a client of a server that had not heard yet
-//! that the cluster is closed. Root is corrected in place, so that authentication stays enabled.
+//! Placement replaces all users and roles with one entry of its log, so it does not matter which ones the cluster had. A command sends them
+//! in one message, which bounds the size of that entry.
 
-use std::collections::BTreeSet;
-
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use braid_auth::{AuthStore, ROOT};
+use braid_auth::AuthStore;
 use braid_control::loss;
 use braid_control::pb::user_change::Change;
-use braid_control::pb::{ChangeUsersRequest, UserChange};
+use braid_control::pb::{ChangeUsersRequest, CheckpointRestoreRequest, UserChange, UserChanges};
+use braid_placement_client::MESSAGE_BYTES_MAX;
+use braid_proto::cluster_version::Gate;
 use braid_proto::error;
-use braid_proto::etcd::etcdserverpb::{
-    AuthDisableRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest,
-};
+use braid_proto::etcd::etcdserverpb::AuthRoleGrantPermissionRequest;
 use braid_proto::key::KeyRange;
 use braid_store_client::read_revision::placement_unavailable;
 use braid_world::world;
-use prost::Message as _;
 use tonic::Status;
 
-use super::{until_accepted, until_known};
-use crate::backup::{auth_changes, timeouts, users};
+use super::{PART_BYTES_MAX, resumable, until_accepted, until_known};
+use crate::backup::timeouts;
 use crate::context::ProxyContext;
 use crate::control_calls::ControlCalls as _;
 
-/// Errors which say that a change was made before.
+mod replay;
+
+const _: () = assert!(PART_BYTES_MAX < MESSAGE_BYTES_MAX);
+
+/// `Gate::Since0_8`: for [`replay`], errors which say that a change was made before.
 const REPEATED: [error::EtcdStatus; 4] =
     [error::USER_EXISTS, error::ROLE_EXISTS, error::USER_NOT_FOUND, error::ROLE_NOT_FOUND];
 
@@ -43,20 +40,12 @@ pub async fn restore(context: &ProxyContext, source: &[UserChange]) -> Result<()
         wanted.apply(change.clone())?;
         changes.push(change.clone());
     }
-    let deletes = deletes(&users(context).await?, &wanted);
-    if !deletes.is_empty() {
-        if context.must_be_open().await.is_ok() {
-            return Err(Status::failed_precondition("braid: this cluster is in use: it has other users or roles"));
-        }
-        tracing::warn!("replacing users and roles that the source does not have");
+    if !context.heartbeater.cluster_version().allows(Gate::Since0_8) {
+        return replay::run(context, changes, &wanted).await;
     }
-    for change in deletes.into_iter().chain(changes) {
-        until_known(true, |_| apply(context, change.clone())).await?;
-    }
-    if facts(&users(context).await?) != facts(&wanted) {
-        return Err(Status::unavailable("braid: users or roles were changed while they were restored"));
-    }
-    Ok(())
+    let changes = changes.into_iter().map(|change| UserChange { change: Some(change) }).collect();
+    let request = CheckpointRestoreRequest { users: Some(UserChanges { changes }), ..Default::default() };
+    resumable::send(context, request).await.map(drop)
 }
 
 /// Makes all earlier tokens void, and continues above `source_revision`, the source's auth revision. Otherwise a JWT that the source has
@@ -76,37 +65,6 @@ async fn apply(context: &ProxyContext, change: Change) -> Result<(), Status> {
     }
 }
 
-/// Its users with their passwords, its roles, its grants, and whether authentication is on.
-fn facts(auth_store: &AuthStore) -> BTreeSet<Vec<u8>> {
-    auth_changes::changes(auth_store).iter().map(UserChange::encode_to_vec).collect()
-}
-
-/// The changes that remove everything from `found`, unless `wanted` has all of it.
-fn deletes(found: &AuthStore, wanted: &AuthStore) -> Vec<Change> {
-    if facts(found).is_subset(&facts(wanted)) {
-        return Vec::new();
-    }
-    // While authentication is enabled, root's option `no_password` cannot change, and the role root cannot be deleted.
-    let has_root_role = |auth_store: &AuthStore| auth_store.role_names().iter().any(|role| role == ROOT);
-    let stays_enabled = found.is_enabled() && wanted.is_enabled() && (has_root_role(wanted) || !has_root_role(found));
-    let no_password = found.user(ROOT).map(|root| root.no_password);
-    let kept_root = wanted.user(ROOT).filter(|root| stays_enabled && Some(root.no_password) == no_password);
-    let first = match kept_root {
-        Some(root) => Some(Change::ChangePassword(AuthUserChangePasswordRequest {
-            name: ROOT.to_owned(),
-            hashed_password: STANDARD.encode(&root.password),
-            ..AuthUserChangePasswordRequest::default()
-        })),
-        None => found.is_enabled().then_some(Change::Disable(AuthDisableRequest {})),
-    };
-    let is_deleted = |name: &String| kept_root.is_none() || name != ROOT;
-    let users = found.user_names().into_iter().filter(is_deleted);
-    let roles = found.role_names().into_iter().filter(is_deleted);
-    let users = users.map(|name| Change::DeleteUser(AuthUserDeleteRequest { name }));
-    let roles = roles.map(|role| Change::DeleteRole(AuthRoleDeleteRequest { role }));
-    first.into_iter().chain(users).chain(roles).collect()
-}
-
 /// The grant of a permission whose range of keys is empty. Old versions of etcd have accepted such grants and keep them; neither braid nor
 /// newer versions do.
 fn grants_nothing(change: &Change) -> Option<&AuthRoleGrantPermissionRequest> {
@@ -118,48 +76,12 @@ fn grants_nothing(change: &Change) -> Option<&AuthRoleGrantPermissionRequest> {
 #[cfg(test)]
 mod tests {
     use braid_proto::etcd::authpb::Permission;
-    use braid_proto::etcd::etcdserverpb::{
-        AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-    };
 
     use super::*;
 
     fn grant(key: &'static str, range_end: &'static str) -> Change {
         let perm = Some(Permission { key: key.into(), range_end: range_end.into(), ..Permission::default() });
         Change::GrantPermission(AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm })
-    }
-
-    /// `hash` is in base64.
-    fn source(hash: &str, key: &'static str) -> Vec<Change> {
-        let (name, hashed_password) = ("root".to_owned(), hash.to_owned());
-        vec![
-            Change::AddRole(AuthRoleAddRequest { name: "app".to_owned() }),
-            grant(key, ""),
-            Change::AddUser(AuthUserAddRequest { name, hashed_password, ..AuthUserAddRequest::default() }),
-            Change::GrantRole(AuthUserGrantRoleRequest { user: "root".to_owned(), role: "root".to_owned() }),
-            Change::Enable(AuthEnableRequest {}),
-        ]
-    }
-
-    fn store_of(changes: &[Change]) -> AuthStore {
-        let mut auth_store = AuthStore::default();
-        for change in changes {
-            let error = auth_store.apply(change.clone()).err();
-            assert!(error.is_none_or(|error| error.message == error::USER_EXISTS.message), "{change:?}");
-        }
-        auth_store
-    }
-
-    #[test]
-    fn an_interrupted_attempt_is_continued_and_other_users_are_replaced() {
-        let changes = source("AAAA", "a");
-        let wanted = store_of(&changes);
-        assert!((0..=changes.len()).all(|made| deletes(&store_of(&changes[..made]), &wanted).is_empty()));
-        for other in [source("BBBB", "a"), source("AAAA", "b")] {
-            let all = [other.clone(), deletes(&store_of(&other), &wanted), changes.clone()].concat();
-            assert_eq!(facts(&store_of(&all)), facts(&wanted));
-            assert!(!all.iter().any(|change| matches!(change, Change::Disable(_))), "no port opens");
-        }
     }
 
     #[test]

@@ -411,7 +411,7 @@ async fn checkpoint_shows_its_key_only_to_the_command_with_the_secret() {
     restore.begin_restore(with("a", begin.clone())).await.expect("it is empty");
     let user = Some(AuthUserAddRequest { name: "root".to_owned(), ..AuthUserAddRequest::default() });
     let progress = Some(RestoreProgress { next_key: "lock".into(), ..RestoreProgress::default() });
-    let load = LoadRestoreRequest { root: Some(SourceRoot { user, time: 0 }), progress, ..load_lock() };
+    let load = LoadRestoreRequest { root: Some(SourceRoot { user, ..SourceRoot::default() }), progress, ..load_lock() };
     restore.load_restore(with("a", load)).await.expect("it has the secret");
     for (secret, key) in [("a", "lock"), ("b", "")] {
         let last = restore.get_restore(with(secret, GetRestoreRequest {})).await.expect("anyone may ask").into_inner();

@@ -182,7 +182,7 @@ impl CommandClient {
         self
     }
 
-    /// Logs in only once a call is denied. A cluster that is being filled knows only root, with the password of its last backup, and the
+    /// Logs in only once a call is denied. A cluster that is being filled knows only the administrators in its last backup, and the
     /// command that fills it needs no login.
     pub fn postpone_login(&self) {
         self.servers.iter().for_each(|server| server.is_auth_off.store(true, Ordering::Relaxed));
@@ -239,8 +239,8 @@ impl CommandClient {
                 }
                 Err(status) => status,
             };
-            if skips_login && (status.message() == error::USER_EMPTY.message || status.code() == Code::PermissionDenied)
-            {
+            let has_no_user = [error::USER_EMPTY.message, error::USER_NOT_FOUND.message].contains(&status.message());
+            if skips_login && (has_no_user || status.code() == Code::PermissionDenied) {
                 server.is_auth_off.store(false, Ordering::Relaxed);
                 continue;
             }
@@ -321,6 +321,11 @@ impl CommandClient {
             _ if is_refusal(status) => VersionError(format!("{url}: {}", status.message())).into(),
             _ if status.message() == error::USER_EMPTY.message && login.is_none() => AuthDeniedError(format!(
                 "{url} requires authentication; specify {user} and {password} for a user with {rights}"
+            ))
+            .into(),
+            _ if status.message() == error::USER_NOT_FOUND.message && login.is_none() => AuthDeniedError(format!(
+                "{url} does not know the user in the client certificate; specify the certificate, or {user} and {password}, \
+                 of a user with {rights}"
             ))
             .into(),
             _ if status.message() == error::AUTH_FAILED.message => {
@@ -485,6 +490,10 @@ mod tests {
             |client: &CommandClient, error: EtcdStatus| client.must_end(&Status::permission_denied(error.message));
         assert!(ends(&user, error::INVALID_AUTH_TOKEN).is_none() && ends(&user, error::USER_EMPTY).is_none());
         assert!(ends(&nobody, error::USER_EMPTY).is_some_and(|error| error.is::<AuthDeniedError>()));
+        let unknown = nobody.must_end(&error::USER_NOT_FOUND.into());
+        assert!(
+            unknown.is_some_and(|error| error.is::<AuthDeniedError>() && error.to_string().contains("certificate"))
+        );
         assert!(ends(&user, error::PERMISSION_DENIED).is_some_and(|error| error.is::<AuthDeniedError>()));
         *user.servers[0].token.lock().await = Some((Instant::now(), Token::from_static("old")));
         user.skip_endpoint();

@@ -4,7 +4,7 @@
 //! another endpoint, and reports what earlier ones have achieved, which is where a later run resumes.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use braid_control::pb::{
     RestoredLease, SourceRoot, Standby, StandbyMetadata, UserChange, UsersAndSettings,
 };
 use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::AuthUserGrantRoleRequest;
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use bytes::Bytes;
@@ -55,6 +56,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 const COMPACT_BYTES: usize = 32 << 20;
 /// Pauses while full stores drop compacted history.
 const SPACE_BACKOFF: Backoff = Backoff::from_millis(250, 2_000);
+/// The roles whose users can log in to a cluster that is being filled.
+const ADMIN_ROLES: [&str; 2] = ["root", "braid-admin"];
 
 /// The cluster that is filled.
 pub struct RestoreTarget {
@@ -65,7 +68,7 @@ pub struct RestoreTarget {
     keeps_history: bool,
     /// See [`Self::use_secret`].
     secret: RefCell<Option<AsciiMetadataValue>>,
-    /// The source's user root, which is sent with every load.
+    /// The source's administrators, which are sent with every load.
     pub root: RefCell<Option<SourceRoot>>,
     /// That of the progress which this command continues: see [`RestoreProgress::recoveries`].
     pub recoveries: Cell<u32>,
@@ -113,7 +116,7 @@ pub async fn last_restore(client: &CommandClient) -> Result<GetRestoreResponse> 
     Ok(client.call_with_retry(ask).await?.into_inner())
 }
 
-/// The user root among `users`, if those enable authentication. `time` is that of their backup.
+/// The user root and the other administrators among `users`, if those enable authentication. `time` is that of their backup.
 pub fn source_root(users: &[UserChange], time: i64) -> SourceRoot {
     let changes = || users.iter().filter_map(|change| change.change.as_ref());
     let has_auth = changes().any(|change| matches!(change, Change::Enable(_)));
@@ -121,7 +124,21 @@ pub fn source_root(users: &[UserChange], time: i64) -> SourceRoot {
         Change::AddUser(user) if has_auth && user.name == "root" => Some(user.clone()),
         _ => None,
     });
-    SourceRoot { user, time }
+    let is_administrator =
+        |grant: &AuthUserGrantRoleRequest| grant.user != "root" && ADMIN_ROLES.contains(&&*grant.role);
+    let names: BTreeSet<&str> = changes()
+        .filter_map(|change| match change {
+            Change::GrantRole(grant) if is_administrator(grant) => Some(&*grant.user),
+            _ => None,
+        })
+        .collect();
+    let is_needed = |change: &&UserChange| match change.change.as_ref().filter(|_| has_auth) {
+        Some(Change::AddRole(role)) => ADMIN_ROLES.contains(&&*role.name),
+        Some(Change::AddUser(user)) => names.contains(&*user.name),
+        Some(Change::GrantRole(grant)) => is_administrator(grant),
+        _ => false,
+    };
+    SourceRoot { user, time, administrators: users.iter().filter(is_needed).cloned().collect() }
 }
 
 impl RestoreTarget {
@@ -142,7 +159,7 @@ impl RestoreTarget {
         self.secret.borrow().is_some()
     }
 
-    /// If the backup's `users` have authentication enabled, has the cluster copy root, and uses the salted hash of root's password as the
+    /// If the backup's `users` have authentication enabled, has the cluster copy the administrators, and uses the salted hash of root's password as the
     /// secret. Every kind of backup has it, and a resumed restore finds it again. Call this before the restore begins.
     pub fn protect(&self, users: &UsersAndSettings) {
         let root = source_root(&users.users, 0);
