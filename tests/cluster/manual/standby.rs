@@ -21,19 +21,22 @@ const PAGE: &str = include_str!("../../../docs/operations/standby.md");
 struct OperatorShell {
     dir: TempDir,
     variables: Vec<(String, String)>,
+    /// The running `braid backup follow`.
+    backup: Option<ChildProcess>,
 }
 
 /// What the commands of a section have left.
 #[derive(Default)]
 struct SectionRun {
     output: String,
-    /// The commands that end with `&`.
+    /// The other commands that end with `&`.
     background: Vec<ChildProcess>,
 }
 
 impl OperatorShell {
     fn new() -> Self {
-        let mut shell = Self { dir: tempfile::tempdir().expect("a temporary directory"), variables: Vec::new() };
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut shell = Self { dir, variables: Vec::new(), backup: None };
         for name in ["DEST", "NEW_DEST", "OLD_DATA"] {
             let dest = shell.dir.path().join(name);
             std::fs::create_dir(&dest).expect("a temporary directory can be written");
@@ -53,14 +56,18 @@ impl OperatorShell {
     }
 
     /// Runs one code block after the other, which must succeed.
-    fn run(&self, blocks: &[&str]) -> SectionRun {
+    fn run(&mut self, blocks: &[&str]) -> SectionRun {
         let mut run = SectionRun::default();
         for line in blocks.iter().flat_map(|block| block.lines()).map(str::trim).filter(|line| !line.is_empty()) {
             if let Some(command) = line.strip_suffix(" &") {
-                run.background.push(self.spawn(command));
+                let job = self.spawn(command);
+                if command.contains("backup") { self.backup = Some(job) } else { run.background.push(job) }
+            } else if line == "kill %?backup" {
+                assert!(self.backup.is_some(), "there is no such job");
+                self.stop_backup();
             } else if let Some((condition, _)) = line.strip_prefix("until ").and_then(|rest| rest.split_once("; do")) {
                 wait_for(condition, || {
-                    run.background.iter_mut().for_each(must_run);
+                    run.background.iter_mut().chain(&mut self.backup).for_each(must_run);
                     self.command(condition).output().expect("a shell").status.success().then_some(())
                 });
             } else {
@@ -68,6 +75,13 @@ impl OperatorShell {
             }
         }
         run
+    }
+
+    /// If it runs, it saves the last changes and exits.
+    fn stop_backup(&mut self) {
+        if let Some(mut backup) = self.backup.take() {
+            assert!(stop(&mut backup).success());
+        }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -99,6 +113,17 @@ fn blocks(section: &str) -> Vec<&'static str> {
 
 fn all_keys(cluster: &TestCluster) -> Value {
     Etcdctl::of(cluster).json(&["get", "/app/", "--prefix"])["kvs"].take()
+}
+
+/// Returns the id of the new lease.
+fn put_with_lease(site: &Etcdctl, key: &str) -> String {
+    let lease = site.lines(&["lease", "grant", "3600"])[0].split(' ').nth(1).expect("its id").to_owned();
+    site.lines(&["put", key, "v", "--lease", &lease]);
+    lease
+}
+
+fn is_renewed(cluster: &TestCluster, lease: &str) -> bool {
+    Etcdctl::of(cluster).lines(&["lease", "keep-alive", "--once", lease])[0].contains("TTL(3600)")
 }
 
 fn health_if_good(cluster: &TestCluster) -> Option<Value> {
@@ -138,24 +163,26 @@ fn a_standby_is_set_up_rehearsed_promoted_and_replaced_by_the_manual() {
     let mut shell = OperatorShell::new();
     let (primary, standby) = (shell.start_cluster("PRIMARY"), shell.start_cluster("STANDBY"));
     let first_site = Etcdctl::of(&primary);
-    let lease = first_site.lines(&["lease", "grant", "3600"])[0].split(' ').nth(1).expect("its id").to_owned();
-    first_site.lines(&["put", "/app/lock", "v", "--lease", &lease]);
-    let [mut backup, mut follow] = shell.run(&blocks("Set up")).background.try_into().expect("two commands");
+    let lease = put_with_lease(&first_site, "/app/lock");
+    let [mut follow] = shell.run(&blocks("Set up")).background.try_into().expect("one more command");
     first_site.put("/app/followed", "v");
     must_show_as_a_healthy_standby(&standby, first_site.revision_of("/app/followed"));
 
     let rehearsal = shell.start_cluster("REHEARSAL");
     must_end_by_itself(&mut shell.run(&blocks("Rehearse")).background[0]);
     assert_eq!(all_keys(&rehearsal), all_keys(&primary));
+    assert!(is_renewed(&rehearsal, &lease));
     drop(rehearsal);
     must_run(&mut follow);
 
-    assert!(stop(&mut backup).success());
+    let fence = blocks("Fence the old site");
+    shell.run(&fence[..1]);
     first_site.put("/app/last", "v");
-    shell.run(&blocks("Fence the old site"));
+    shell.run(&fence[1..]);
     let saved = all_keys(&primary);
     first_site.put("/app/lost", "v");
-    let _new_backup = shell.run(&blocks("Promote"));
+    shell.stop_backup();
+    shell.run(&blocks("Promote"));
     must_end_by_itself(&mut follow);
     assert_eq!(all_keys(&standby), saved);
     wait_for("the standby's state to end", || {
@@ -169,8 +196,15 @@ fn a_standby_is_set_up_rehearsed_promoted_and_replaced_by_the_manual() {
     drop(primary);
     let (primary, way_back) = (shell.start_cluster("PRIMARY"), blocks("The way back"));
     let mut follow = shell.run(&way_back[..1]).background;
-    Etcdctl::of(&standby).put("/app/second-site", "v");
-    shell.run(&way_back[1..]);
+    let second_site = Etcdctl::of(&standby);
+    let lease = put_with_lease(&second_site, "/app/second-site");
+    shell.run(&way_back[1..2]);
+    let saved = all_keys(&standby);
+    // The operator is slow, so the lease of a blocked client ends before the fence is complete.
+    second_site.lines(&["lease", "revoke", &lease]);
+    shell.stop_backup();
+    shell.run(&way_back[2..]);
     must_end_by_itself(&mut follow[0]);
-    assert_eq!(all_keys(&primary), all_keys(&standby));
+    assert_eq!(all_keys(&primary), saved);
+    assert!(is_renewed(&primary, &lease));
 }
