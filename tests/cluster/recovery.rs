@@ -3,4 +3,4 @@
 mod corruption;
 mod empty_data_dir;
 mod partial_data_dir;
-mod quorum_loss;
+pub mod quorum_loss;

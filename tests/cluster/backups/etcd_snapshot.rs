@@ -483,3 +483,11 @@ async fn a_backup_is_whole_whatever_regions_do_meanwhile() {
     }
     writer.abort();
 }
+
+#[test]
+fn explicit_bump_skips_exactly_that_many_revisions() {
+    let cluster = TestCluster::dev(&[]);
+    let backup = "src/tools/backup/archive/tests/format-2";
+    let (done, said) = restore(&[backup, "--endpoints", &cluster.endpoints[0], "--bump-revision", "1000000"]);
+    assert!(done && said.contains("was 10, the cluster's is 1000010, and earlier history is compacted"), "{said}");
+}

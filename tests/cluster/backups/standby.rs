@@ -16,8 +16,9 @@ use crate::api::etcdctl::Etcdctl;
 use crate::backups::closed::wait_until_probed;
 use crate::backups::point_in_time::{command, command_outcome, files, says};
 use crate::faults::kill::counted;
-use crate::harness::security::ROOT;
+use crate::harness::security::{Credentials, ROOT};
 use crate::harness::{TestCluster, free_url, must_run, spec, texts, wait_for};
+use crate::recovery::quorum_loss::recover;
 
 struct Sites {
     follow: ChildProcess,
@@ -245,6 +246,87 @@ fn standby_with_other_keys_is_promoted_only_after_a_full_backup_has_repaired_it(
     assert!(done, "{output}");
     let all = ["get", "", "--from-key"];
     assert_eq!(Etcdctl::of(&sites.standby).json(&all)["kvs"], old.json(&all)["kvs"]);
+}
+
+#[test]
+fn standby_with_other_keys_is_refused_once_and_opens_if_the_user_accepts_them() {
+    // Only the hash reveals another value of `a`. The promotion itself counts a further key.
+    for (key, is_hashed, refusal, attempts) in [("a", true, "keys differ", 0), ("c", false, "has 3 keys", 1)] {
+        let mut sites = Sites::start();
+        let (old, new) = (Etcdctl::of(&sites.primary), Etcdctl::of(&sites.standby));
+        old.put("a", "1");
+        sites.back_up(&[]);
+        sites.matches_hash(2);
+        sites.overwrite(key, 3);
+        old.put("b", "1");
+        sites.back_up(&[]);
+        sites.reaches(3);
+        if is_hashed {
+            sites.back_up(&["--full"]);
+            sites.reports("warning: the keys have the hash", "-3-full");
+        }
+        sites.follow.kill().expect("it can be killed");
+        let (done, output) = sites.restore(&["--offline"]);
+        assert!(!done && output.contains(refusal) && output.contains("--accept-wrong-keys"), "{output}");
+        assert_eq!(output.matches("promoting the standby").count(), attempts, "{output}");
+
+        let output = sites.promote(&["--offline", "--accept-wrong-keys", "--bump-revision", "5000"]);
+        assert!(output.contains("may be missing or outdated") && output.contains("the cluster's is 5003,"), "{output}");
+        assert_eq!((new.get(key), new.get("b")), (texts(&[key, "own"]), texts(&["b", "1"])));
+    }
+}
+
+#[test]
+fn standby_that_has_lost_nothing_in_a_recovery_follows_again_without_a_full_backup() {
+    let mut sites = Sites::of(TestCluster::dev(&[]), TestCluster::split(1, 3, 1, &[], &[]));
+    let (old, lost) = (Etcdctl::of(&sites.primary), ["store-2", "store-3"]);
+    // The store that survives leads, and so has every change.
+    lost.into_iter().for_each(|store| _ = sites.standby.admin(&["store", "evict-leaders", store, "--wait"]));
+    for (key, revision) in [("a", 2), ("b", 3)] {
+        old.put(key, "1");
+        sites.back_up(&[]);
+        sites.reaches(revision);
+    }
+    lost.into_iter().for_each(|store| sites.standby.process(store).kill().expect("it can be killed"));
+    recover(&sites.standby, &lost.join(","));
+    sites.reports("the keys have the hash of", "revision 3 of the backups");
+    old.put("c", "1");
+    sites.back_up(&[]);
+    sites.reaches(4);
+    assert!(sites.promote(&["--offline"]).contains("restored 3 keys"));
+}
+
+#[test]
+fn administrators_with_certificates_check_the_standby_and_promote_it_offline() {
+    let primary = TestCluster::secure().with_servers(1, &[]).with_users();
+    let mut sites = Sites::of(primary, TestCluster::secure().with_servers(1, &[]));
+    let (old, url) = (Etcdctl::of(&sites.primary), sites.standby.endpoints[0].clone());
+    let (ops, app) = (sites.standby.security.visitor(), sites.standby.security.app());
+    let run = |caller: &Credentials, args: &[&str]| {
+        command_outcome(command(args).args(["--endpoints", &url]).envs(caller.env()))
+    };
+    let (dest, mut revision) = (sites.dest.clone(), 1);
+    let mut replicate = |changes: &[&str]| {
+        changes.iter().for_each(|change| _ = old.lines(&change.split(' ').collect::<Vec<_>>()));
+        old.put("key", "value");
+        revision += 1;
+        sites.back_up(&[]);
+        sites.reaches(revision);
+    };
+    let (health, promote) = (["admin", "health"], ["restore", &dest, "--offline"]);
+    let has = |(_, output): (bool, String), text: &str| assert!(output.contains(text), "{output}");
+
+    replicate(&["user add ops --no-password", "user grant-role ops root", "role add braid-admin"]);
+    has(run(&ops, &health), "this standby of cluster");
+    has(run(&app, &promote), "does not know the user in the client certificate");
+    replicate(&["user grant-role app braid-admin"]);
+    has(run(&app, &health), "this standby of cluster");
+    has(run(&app, &promote), "requires a user with the role root");
+    replicate(&["user revoke-role app braid-admin"]);
+    has(run(&app, &health), "does not know the user in the client certificate");
+
+    has(run(&ops, &promote), "restored 1 key, 0 leases and 3 users");
+    assert_eq!(Etcdctl::with(&url, &app).get("key"), ["key", "value"]);
 }
 
 #[test]

@@ -67,7 +67,7 @@ pub fn restart_with(cluster: &mut TestCluster, name: &str, flag: &str) {
 }
 
 /// `braid admin recover` of these stores, as soon as they count as lost.
-fn recover(cluster: &TestCluster, lost: &str) -> Value {
+pub fn recover(cluster: &TestCluster, lost: &str) -> Value {
     wait_for("the stores to be given up", || {
         let output = cluster.admin_output(&["recover", "--lost", lost, "--yes", "--output", "json"]);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
