@@ -630,11 +630,7 @@ impl SequencerStream {
     ) -> Result<Self, String> {
         let (requests, outgoing) = mpsc::channel(1);
         let call = SequencerClient::new(channel).number(placement.signed(ReceiverStream::new(outgoing))).await;
-        let answers = call.map_err(|status| match status.code() {
-            Code::Unimplemented => no_member(member),
-            _ => format!("{member}: {}", explain(&status)),
-        })?;
-        let answers = answers.into_inner();
+        let answers = call.map_err(|status| stream_error(member, &status))?.into_inner();
         Ok(SequencerStream { member: member.to_owned(), via, requests, responses: answers })
     }
 
@@ -647,9 +643,17 @@ impl SequencerStream {
                 // The answer to an earlier request, which was given up.
                 Ok(Some(_)) => {}
                 Ok(None) => return Err(format!("{} closed the stream", self.member)),
-                Err(status) => return Err(format!("{}: {}", self.member, explain(&status))),
+                Err(status) => return Err(stream_error(&self.member, &status)),
             }
         }
+    }
+}
+
+/// Why the stream to `member` has failed. A server may reject an unknown call at once, or only after it has opened the stream.
+fn stream_error(member: &str, status: &tonic::Status) -> String {
+    match status.code() {
+        Code::Unimplemented => no_member(member),
+        _ => format!("{member}: {}", explain(status)),
     }
 }
 
