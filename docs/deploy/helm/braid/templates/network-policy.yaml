@@ -1,6 +1,6 @@
-{{- /* Opens the peer port only to this release's pods. `--reuse-values` of an older release has no such values. */}}
-{{- $policy := .Values.networkPolicy | default dict }}
-{{- if and (dig "enabled" true $policy) (or $policy.from (not (include "braid.hasOtherPolicy" .))) }}
+{{- /* Opens the peer port only to this release's pods. */}}
+{{- $policy := .Values.networkPolicy }}
+{{- if and $policy.enabled (or $policy.from (not (include "braid.hasOtherPolicy" .))) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
