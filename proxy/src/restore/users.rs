@@ -40,7 +40,7 @@ pub async fn restore(context: &ProxyContext, source: &[UserChange]) -> Result<()
         wanted.apply(change.clone())?;
         changes.push(change.clone());
     }
-    if !context.heartbeater.cluster_version().allows(Gate::Since0_8) {
+    if !context.placement.cluster_version().allows(Gate::Since0_8) {
         return replay::run(context, changes, &wanted).await;
     }
     let changes = changes.into_iter().map(|change| UserChange { change: Some(change) }).collect();
