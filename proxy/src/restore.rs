@@ -437,7 +437,7 @@ impl<'s> RestoreSession<'s> {
 }
 
 fn can_end_leases(context: &ProxyContext) -> bool {
-    context.heartbeater.cluster_version().allows(Gate::Since0_8)
+    context.placement.cluster_version().allows(Gate::Since0_8)
 }
 
 /// `end` with the revision at which the cluster continues after a loss, if it has a bump.

@@ -341,6 +341,7 @@ fn records_of_leases_follow_their_keys_through_a_split() {
         ttl,
         ranges: vec![LeaseRange { start: key(1), end: key(2) }],
         remaining: 1,
+        granted_at: 7,
         revoking: ttl % 2 == 0,
     };
     let write = |data: &RegionData, rows: &[(i64, Option<i64>)]| {
