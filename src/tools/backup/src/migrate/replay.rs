@@ -33,6 +33,8 @@ const OPS_MAX: usize = 128;
 const OPS_EACH: usize = OPS_MAX / 3;
 /// Revisions that are used up in parallel.
 const VOIDS_AT_ONCE: usize = 32;
+/// The most revisions that are used up in a row. etcd takes minutes for as many, and keeps each until it is compacted.
+const VOIDS_MAX: i64 = 1_000_000;
 /// Maximum size of a transaction whose deleted keys are listed one by one. etcd accepts requests of up to 1.5 MiB by default
 /// (`--max-request-bytes`).
 const DELETED_BYTES: usize = 512 << 10;
@@ -47,6 +49,14 @@ pub struct Diverged {
     at: i64,
     revision: i64,
 }
+
+/// The new side is further ahead than the old one can skip.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the new side is {0} revisions ahead, as after a restore or a recovery. etcd needs a write for each, so they are too \
+     many to skip"
+)]
+pub struct TooFarAhead(i64);
 
 pub async fn replay(old: &CommandClient, txn: &RestoredTxn) -> Result<()> {
     let twice = RepeatedKeys::of(&txn.changes);
@@ -80,6 +90,7 @@ fn is_unchanged(first: &RestoredChange) -> Compare {
 ///
 /// The last put of the key makes the condition false for all others. So they can be sent in parallel, and repeated, without going too far.
 pub async fn void(old: &CommandClient, at: i64, revision: i64) -> Result<()> {
+    ensure!(revision - at <= VOIDS_MAX, TooFarAhead(revision - at));
     // Not how often by now, because a late put of an earlier attempt may have followed.
     let before = voids(old, at).await?;
     let puts = stream::iter(at..revision).map(|_| put_void(old, revision)).buffer_unordered(VOIDS_AT_ONCE);

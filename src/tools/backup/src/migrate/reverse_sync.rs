@@ -7,7 +7,7 @@
 //!    that only the move uses.
 //! 4. Leases are granted when a put needs them, the others from time to time. They are kept [`lease_renewal`].
 //! 5. What the new side compacts is compacted on the old one, too.
-//! 6. If anything else writes to the old side, it is fenced again, and stays so.
+//! 6. If anything else writes to the old side, or the new side's revision jumps too far, the old side is fenced again, and stays so.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -45,7 +45,7 @@ const NEAR: i64 = 200;
 const SCAN_TIME: Duration = Duration::from_secs(20);
 /// TTL in seconds of a lease that has already ended on the new side. Its keys are about to be deleted.
 const ENDED_TTL: i64 = 60;
-/// What follows once something else has written to the old side.
+/// What follows once the old side cannot have the same revisions as the new one.
 const DIVERGED: &str = "the old side can no longer be kept in sync, and rejects writes again; to roll back, restore a snapshot of the \
      new side, or discard its later writes with braid migrate undo --lose-writes";
 
@@ -95,10 +95,10 @@ pub async fn follow(sides: &Sides, state_dir: &mut MigrationDir, goal: FollowUnt
     fence_if_diverged(sides, state_dir, followed).await
 }
 
-/// Passes `result` on. If it shows that the old side has changes of its own, that side is fenced first, so that it accepts no more.
+/// Passes `result` on. If it shows that the old side has changes of its own or cannot follow, that side is fenced first.
 async fn fence_if_diverged<T>(sides: &Sides, state_dir: &mut MigrationDir, result: Result<T>) -> Result<T> {
     match result {
-        Err(why) if why.is::<Diverged>() || why.is::<Mismatch>() => {
+        Err(why) if why.is::<Diverged>() || why.is::<Mismatch>() || why.is::<TooFarAhead>() => {
             let fenced = fence::raise(&sides.old, state_dir.state()?.id).await;
             fenced.with_context(|| format!("{why:#}; {OLD} may still accept writes: run this again"))?;
             state_dir.set_state(MoveState { has_diverged: true, ..state_dir.state()?.clone() })?;

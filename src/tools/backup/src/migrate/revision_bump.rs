@@ -3,7 +3,7 @@
 //! etcd's revision rises only by writes, so these revisions are used up by puts of the move's own key. If the two sides have different
 //! changes at any of them, the old side is also compacted beyond them: watches then end with "compacted", and clients read again.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use braid_command::client::CommandClient;
 
 use super::clusters::{self, OLD};
@@ -11,15 +11,11 @@ use super::replay::{Diverged, compact, void};
 use super::state_dir::ClosedRevisions;
 use crate::backup::say;
 
-/// The most revisions that are used up. etcd takes minutes for as many.
-const SKIPPED_MAX: i64 = 1_000_000;
-
 /// Brings the old side, which accepts the move's writes, beyond what clients have seen. Idempotent.
 pub async fn bump_past_seen(old: &CommandClient, seen: ClosedRevisions) -> Result<()> {
     // A watch continues at the next revision, and ends only if that is below the compacted one.
     let beyond = seen.new + 2;
     let at = clusters::now(old).await.context(OLD)?.revision;
-    ensure!(seen.new - at <= SKIPPED_MAX, "{} revisions are too many to skip", seen.new - at);
     // After an interrupted command, it is not known who has written since.
     let mut differs = seen.is_lost || at != seen.old;
     if at < beyond {
