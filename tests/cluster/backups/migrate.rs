@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use braid_control::admin::RESTORE_SECRET;
 use braid_control::pb::restoration_client::RestorationClient;
-use braid_control::pb::{LoadRestoreRequest, ReadRestoredRequest, RestorePart, RestoreProgress};
+use braid_control::pb::{LoadRestoreRequest, ReadRestoredRequest, RestoreEnd, RestorePart, RestoreProgress};
 use braid_loadtest::client::{EndpointAddress, unlimited};
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -43,6 +43,8 @@ const CLAIM: &str = "0000006272616964";
 const FILLED: &str = "being filled by braid migrate";
 /// What it tells them after an undo.
 const LEFT: &str = "moved clients back to etcd";
+/// What a cut-over says if only stopping etcd ends its renewals.
+const STOP: &str = "stop all members of etcd now";
 
 /// `braid migrate` from one cluster to another, with its notes in a directory of its own.
 struct MigrateRun {
@@ -104,11 +106,30 @@ impl MigrateRun {
         self.does(&["cut-over"]);
     }
 
+    /// Starts a command, and waits until it says `until`. Also returns that line.
+    fn start(&self, args: &[&str], until: &str) -> (RunningProgram, String) {
+        let running = RunningProgram::start(&mut self.command(args));
+        let line = std::iter::repeat_with(|| running.line()).find(|line| line.contains(until)).expect("a line");
+        (running, line)
+    }
+
     /// Follows until it says so.
     fn follow(&self, until: &str) -> RunningProgram {
-        let running = RunningProgram::start(&mut self.command(&["follow", "--listen-metrics-urls", &self.pages]));
-        while !running.line().contains(until) {}
-        running
+        self.start(&["follow", "--listen-metrics-urls", &self.pages], until).0
+    }
+
+    /// Runs a cut-over that has to ask for `etcd` to be stopped, and does that.
+    fn cuts_over_with_stop(&self, etcd: &mut EtcdProcess, args: &[&str]) {
+        let (running, _) = self.start(&[&["cut-over"], args].concat(), STOP);
+        etcd.process.kill().expect("it can be killed");
+        assert!(running.remaining_output().concat().contains("Keep etcd stopped"));
+    }
+
+    /// Runs an undo that has to ask for `etcd` to be started, and does that.
+    fn undoes_with_start(&self, etcd: &mut EtcdProcess, args: &[&str]) {
+        let (running, _) = self.start(&[&["undo"], args].concat(), "start the members of etcd now");
+        etcd.process.restart().expect("it starts again");
+        assert!(running.remaining_output().concat().contains("the state directory can be deleted"));
     }
 
     /// What is in the notes.
@@ -130,9 +151,7 @@ impl MigrateRun {
 
     /// The option with which etcdctl passes the lock on the old side.
     fn login(&self) -> String {
-        let notes = self.noted();
-        let [user, password] = [&notes["lock"]["user"], &notes["password"]].map(|text| text.as_str().expect("text"));
-        format!("--user={user}:{password}")
+        format!("--user=root:{}", self.noted()["password"].as_str().expect("text"))
     }
 
     /// The name of the migration in the new side's checkpoint.
@@ -208,6 +227,13 @@ fn leases(server: &Etcdctl, options: &[&str]) -> Vec<String> {
     ids
 }
 
+/// Puts `key` with a new lease of 600 seconds. Returns the id of the lease.
+fn put_leased(server: &Etcdctl, key: &str) -> String {
+    let lease = server.lines(&["lease", "grant", "600"])[0].split(' ').nth(1).expect("its id").to_owned();
+    server.lines(&["put", key, "held", "--lease", &lease]);
+    lease
+}
+
 /// What a client was told: its keys, and the newest revision.
 #[derive(Default)]
 struct Acked {
@@ -245,8 +271,8 @@ async fn write(endpoint: EndpointAddress, number: usize, acked: Arc<Mutex<Acked>
     unreachable!("it goes on until it is refused")
 }
 
-/// Migrates `etcd` under load into `cluster`, which has no processes yet, and compares both sides after the cut-over.
-async fn migrate_under_load(etcd: &EtcdProcess, cluster: TestCluster) -> (TestCluster, MigrateRun) {
+/// Migrates `etcd` under load into `cluster`, which has no processes yet, and compares both sides. An etcd with users is stopped.
+async fn migrate_under_load(etcd: &mut EtcdProcess, cluster: TestCluster) -> (TestCluster, MigrateRun) {
     let old = Etcdctl::with(&etcd.url, &etcd.security.admin());
     for round in 0..20 {
         old.put("before", &round.to_string());
@@ -273,48 +299,45 @@ async fn migrate_under_load(etcd: &EtcdProcess, cluster: TestCluster) -> (TestCl
     // In the middle of something: whatever that was is done again.
     running.kill();
 
-    let (done, said) = this.run(&["cut-over"]);
-    assert!(done, "{said}");
+    let has_users = etcd.security.admin().login().is_some();
+    let (cut_over, _) = this.start(&["cut-over"], if has_users { STOP } else { "renews no leases" });
     for writer in writers {
         let why = writer.await.expect("it does not panic");
         assert!(why.contains("corrupt cluster"), "{why}");
     }
-    // This login reads the old side from here on.
-    let login = this.login();
-    let moved = keys(&new, &[]);
-    assert_eq!(moved, keys(&old, &[&login]));
-    let found = moved.as_array().expect("keys").len();
     let acked = std::mem::take(&mut *acked.lock());
+    let (past, from) = (format!("--rev={}", acked.revision - 150), (acked.revision - 100).to_string());
+    let read = |server: &Etcdctl, options: &[&str]| {
+        // Watches go on with the revisions that clients know.
+        let watch =
+            RunningProgram::start(server.command().args(["watch", "", "--prefix", "--rev", &from]).args(options));
+        let events: Vec<_> = (0..300).map(|_| watch.line()).collect();
+        (keys(server, options), keys(server, &[&[past.as_str()], options].concat()), leases(server, options), events)
+    };
+    let left = if has_users { read(&old, &[]) } else { read(&old, &[&this.login()]) };
+    if has_users {
+        etcd.process.kill().expect("it can be killed");
+    }
+    assert!(cut_over.remaining_output().concat().contains("clients can use the new cluster"));
+    assert_eq!(read(&new, &[]), left);
+    let found = left.0.as_array().expect("keys").len();
     assert!(found > 200 && found >= acked.keys.len(), "{found} keys, {} acknowledged", acked.keys.len());
     for (key, value) in acked.keys.iter().step_by(17) {
         assert_eq!(new.get(key), [key.clone(), value.clone()]);
     }
-    let past = format!("--rev={}", acked.revision - 150);
-    assert_eq!(keys(&new, &[&past]), keys(&old, &[&past, &login]));
-    assert_eq!(leases(&new, &[]), leases(&old, &[&login]));
-
-    // Watches go on with the revisions that clients know.
-    let from = (acked.revision - 100).to_string();
-    let watch = |server: &Etcdctl, options: &[&str]| {
-        let running =
-            RunningProgram::start(server.command().args(["watch", "", "--prefix", "--rev", &from]).args(options));
-        (0..300).map(|_| running.line()).collect::<Vec<_>>()
-    };
-    assert_eq!(watch(&new, &[]), watch(&old, &[&login]));
     (cluster, this)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
-    let etcd = EtcdProcess::secure();
-    let (cluster, this) = migrate_under_load(&etcd, TestCluster::secure()).await;
+    let mut etcd = EtcdProcess::secure();
+    let (cluster, this) = migrate_under_load(&mut etcd, TestCluster::secure()).await;
     cluster.security.must_enforce_users(&this.to);
     let (old, new) = (Etcdctl::with(&etcd.url, &etcd.security.app()), Etcdctl::of(&cluster));
-    assert!(!old.output(&["get", "a"], b"").status.success(), "it serves no application");
 
     // Clients have not written to the new side, so the way back loses nothing.
     let last = (keys(&new, &[]), leases(&new, &[]));
-    this.does(&["undo"]);
+    this.undoes_with_start(&mut etcd, &[]);
     assert_eq!((keys(&old, &[]), leases(&old, &[])), last);
     etcd.security.must_enforce_users(&etcd.url);
     old.put("after", "1");
@@ -324,8 +347,8 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
 /// Only an etcd without users can be kept in sync.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn an_etcd_without_users_gets_the_writes_of_the_new_side_and_clients_go_back() {
-    let etcd = EtcdProcess::start();
-    let (cluster, this) = migrate_under_load(&etcd, TestCluster::empty()).await;
+    let mut etcd = EtcdProcess::reference(&[]);
+    let (cluster, this) = migrate_under_load(&mut etcd, TestCluster::empty()).await;
     let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
 
     // The old side is kept equal, and clients go back as they came.
@@ -358,7 +381,7 @@ async fn an_etcd_without_users_gets_the_writes_of_the_new_side_and_clients_go_ba
 
 #[test]
 fn what_cannot_move_says_why_and_changes_nothing() {
-    let etcd = EtcdProcess::start();
+    let mut etcd = EtcdProcess::start();
     let old = Etcdctl::at(&etcd.url);
     old.put("a", "1");
     let cluster = TestCluster::dev(&["--bcrypt-cost", "4"]);
@@ -395,16 +418,14 @@ fn what_cannot_move_says_why_and_changes_nothing() {
     assert!(before.contains("has users, so it cannot be kept in sync"), "{before}");
     running.kill();
     assert!(this.run(&["follow", "--user", "root:secret"]).1.contains("a cut-over was interrupted"));
-    let (done, said) = this.run(&["cut-over", "--user", "root:secret"]);
-    assert!(done, "{said}");
+    this.cuts_over_with_stop(&mut etcd, &["--user", "root:secret"]);
     assert_eq!(new.lines(&["--user=root:secret", "get", "a", "--print-value-only"]), ["1"]);
     assert!(new.error(&["--user=ann:pass", "get", "a"], b"").contains("permission denied"));
     new.lines(&["--user=root:secret", "put", "a", "2"]);
     let (done, said) = this.run(&["undo", "--user", "root:secret"]);
     assert!(!done && said.contains("clients have written"), "{said}");
     new.lines(&["--user=root:secret", "put", "a", "3"]);
-    let (done, said) = this.run(&["undo", "--user", "root:secret", "--lose-writes"]);
-    assert!(done, "{said}");
+    this.undoes_with_start(&mut etcd, &["--user", "root:secret", "--lose-writes"]);
     old.lines(&["--user=root:secret", "put", "a", "4"]);
     old.lines(&["--user=root:secret", "auth", "disable"]);
     drop(cluster);
@@ -426,7 +447,7 @@ fn what_cannot_move_says_why_and_changes_nothing() {
 /// What Kubernetes does all day: leases with hundreds of keys end, and history is compacted. Then the new cluster is lost.
 #[test]
 fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
-    let etcd = EtcdProcess::start();
+    let etcd = EtcdProcess::reference(&[]);
     let old = Etcdctl::at(&etcd.url);
     old.put("a", "1");
     let mut cluster = TestCluster::dev(&["--bcrypt-cost", "4"]);
@@ -465,6 +486,7 @@ fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
         let past = old.output(&[&this.login(), "get", "a", &format!("--rev={}", newest - 1)], b"");
         String::from_utf8_lossy(&past.stderr).contains("has been compacted").then_some(())
     });
+    put_leased(&new, "lock");
     new.put("last", "1");
     this.reaches(new.revision_of("last"));
     _ = running.interrupt().remaining_output();
@@ -490,7 +512,7 @@ fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
     assert!(!this.run(&["undo", "--lose-writes"]).0, "it may only be out of reach");
     assert!(old.error(&["get", "a"], b"").contains("user name is empty"));
     let (done, said) = this.run(&["undo", "--new-side-is-gone"]);
-    assert!(done && said.contains(&format!("everything up to revision {}", newest + 1)), "{said}");
+    assert!(done && said.contains(&format!("everything up to revision {}", newest + 2)), "{said}");
     assert_eq!([old.get("last"), old.get("still")].concat(), ["last", "1"]);
     assert_eq!(old.lines(&["get", "events/", "--prefix"]), Vec::<String>::new());
     old.put("goes", "on");
@@ -498,7 +520,7 @@ fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
 
 #[test]
 fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
-    let mut etcd = EtcdProcess::start();
+    let mut etcd = EtcdProcess::reference(&[]);
     let old = Etcdctl::at(&etcd.url);
     // Long enough for the time between two commands on a busy machine.
     let lease = old.lines(&["lease", "grant", "30"])[0].split(' ').nth(1).expect("its id").to_owned();
@@ -548,7 +570,7 @@ fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
 /// etcd may compact as often as it likes while its snapshot is copied. Later, one side after the other is given up.
 #[test]
 fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
-    let mut etcd = EtcdProcess::start();
+    let mut etcd = EtcdProcess::reference(&[]);
     let old = Etcdctl::at(&etcd.url);
     let value = "x".repeat(1_000_000);
     for key in 0..30 {
@@ -623,7 +645,7 @@ fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
 /// The first cut-over is killed while it grants leases. During the second move, etcd is lost.
 #[test]
 fn a_cluster_that_may_have_leases_follows_no_more_and_one_that_has_lost_its_etcd_can_be_opened() {
-    let mut etcd = EtcdProcess::start();
+    let mut etcd = EtcdProcess::reference(&[]);
     let old = Etcdctl::at(&etcd.url);
     old.put("a", "1");
     let cluster = TestCluster::dev(&[]);
@@ -683,7 +705,7 @@ fn the_commands_of_the_manual_can_each_be_given_twice_and_leave_etcd_as_it_was()
         PAGE.lines().filter_map(|line| line.trim().strip_prefix("$ braid migrate ")?.strip_suffix(" $NOTES"));
     let commands: Vec<&str> = commands.collect();
     assert_eq!(commands, ["follow", "cut-over", "follow", "undo"]);
-    let (etcd, cluster) = (EtcdProcess::start(), TestCluster::dev(&[]));
+    let (etcd, cluster) = (EtcdProcess::reference(&[]), TestCluster::dev(&[]));
     let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
     let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
     let (mut open, mut closed, mut written) = (&old, &new, Vec::new());
@@ -720,7 +742,7 @@ fn the_commands_of_the_manual_can_each_be_given_twice_and_leave_etcd_as_it_was()
 
 #[test]
 fn an_etcd_belongs_to_one_move_at_a_time() {
-    let etcd = EtcdProcess::start();
+    let etcd = EtcdProcess::reference(&[]);
     let old = Etcdctl::at(&etcd.url);
     old.put("a", "1");
     let clusters = [TestCluster::dev(&[]), TestCluster::dev(&[])];
@@ -781,7 +803,7 @@ fn of_two_moves_into_one_cluster_the_later_one_gives_way() {
 /// The new cluster crashes after the first move, and has a write after the second one.
 #[test]
 fn etcd_assigns_no_revision_that_clients_have_seen_and_can_move_again() {
-    let etcd = EtcdProcess::start();
+    let etcd = EtcdProcess::reference(&[]);
     let old = Etcdctl::at(&etcd.url);
     old.put("a", "1");
     let before = keys(&old, &[]);
@@ -800,11 +822,29 @@ fn etcd_assigns_no_revision_that_clients_have_seen_and_can_move_again() {
 
     let cluster = TestCluster::dev(&[]);
     let (new, this) = (Etcdctl::of(&cluster), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    put_leased(&old, "lock");
     this.cuts_over();
     new.put("a", "lost");
     let next = format!("--rev={}", newest_revision(&new, &[]) + 1);
     this.does(&["undo", "--lose-writes"]);
     assert!(old.error(&["get", "a", &next], b"").contains("has been compacted"), "so a watch from there ends");
+}
+
+#[test]
+fn etcd_does_not_follow_a_jump_of_the_revision() {
+    let (etcd, cluster) = (EtcdProcess::reference(&[]), TestCluster::dev(&[]));
+    let (old, this) = (Etcdctl::at(&etcd.url), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
+    old.put("a", "1");
+    this.cuts_over();
+    // As an import does.
+    let end = RestoreEnd { revision: 20_000_000_000_000, ..RestoreEnd::default() };
+    call(&this.to, async |channel| RestorationClient::new(channel).raise_revision(end).await.expect("it is raised"));
+    this.rejects(&["follow"], "too many to skip");
+    let login = this.login();
+    assert!(is_closed(&old, &[&login]));
+    assert_eq!(newest_revision(&old, &[&login]), 2);
+    assert!(this.does(&["undo", "--lose-writes"]).contains("restart all clients"));
+    old.put("a", "2");
 }
 
 #[test]
@@ -832,7 +872,7 @@ fn an_outdated_copy_of_the_notes_opens_no_second_side() {
 
 #[test]
 fn a_client_that_passes_the_lock_on_etcd_is_expected_and_stopped() {
-    let etcd = EtcdProcess::start();
+    let etcd = EtcdProcess::reference(&[]);
     let (old, cluster) = (Etcdctl::at(&etcd.url), TestCluster::dev(&[]));
     old.put("a", "1");
     let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);

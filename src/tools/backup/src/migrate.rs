@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  follow    old side ─ snapshot ─► file ─► new side ◄─ every change, at its own revision ─ watch ─ old side
-//!  cut-over  all keys compared ─► old side refuses writes ─► last changes copied and compared ─► old side locked
+//!  cut-over  all keys compared ─► old side refuses writes ─► last changes copied and compared ─► old side locked or stopped
 //!            ─► leases, users ─► new side opens
 //!            if the old side is lost before that: new side opens with what it has
 //!  undo      new side refuses writes ─► no client has written to it? ─► new side refuses reads ─► old side opens again
@@ -15,7 +15,8 @@
 //!
 //! A move has a [`claim`] on each side, and at most one of the two serves clients. The new side is closed while its [`import`] is
 //! unfinished, like a standby. A [`fence`] blocks the writes of either side, and a [`lockout`] the other requests to etcd. All of these
-//! survive restarts. The progress is saved in the [`state_dir`]. It may lag behind, because the new side skips what it already has.
+//! survive restarts. An etcd that would still renew leases has to be stopped ([`old_members`]). The progress is saved in the [`state_dir`].
+//! It may lag behind, because the new side skips what it already has.
 
 use anyhow::{Context as _, Result};
 use braid_command::client::AuthDeniedError;
@@ -31,7 +32,6 @@ mod clusters;
 mod compaction;
 mod compare;
 mod cut_over;
-mod etcd_lock;
 mod events;
 mod fence;
 mod follow;
@@ -40,6 +40,7 @@ mod interruption;
 mod lease_renewal;
 mod leases;
 mod lockout;
+mod old_members;
 mod part_loader;
 mod reads;
 mod replay;

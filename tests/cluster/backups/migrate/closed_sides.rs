@@ -8,11 +8,11 @@ use futures::stream::{self, StreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Code;
 
-use super::{FILLED, LEFT, MigrateRun, call, rejects_gets};
+use super::{FILLED, LEFT, MigrateRun, STOP, call, put_leased, rejects_gets};
 use crate::api::etcdctl::Etcdctl;
 use crate::harness::clients::RunningProgram;
 use crate::harness::etcd::EtcdProcess;
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::{TestCluster, free_url, wait_for};
 
 const ROOT: &str = "--user=root:secret";
 const ANN: &str = "--user=ann:pass";
@@ -21,7 +21,11 @@ const TAKE_OVER: [&str; 2] = ["cut-over", "--old-side-is-gone"];
 
 /// An etcd with the key `a`, and an empty cluster.
 fn sides() -> (EtcdProcess, TestCluster, MigrateRun) {
-    let (etcd, cluster) = (EtcdProcess::with_flags(&["--bcrypt-cost=4"]), TestCluster::dev(&["--bcrypt-cost", "4"]));
+    sides_from(EtcdProcess::reference(&["--bcrypt-cost=4"]))
+}
+
+fn sides_from(etcd: EtcdProcess) -> (EtcdProcess, TestCluster, MigrateRun) {
+    let cluster = TestCluster::dev(&["--bcrypt-cost", "4"]);
     Etcdctl::at(&etcd.url).put("a", "1");
     let this = MigrateRun::new(&etcd.url, &cluster.endpoints[0]);
     (etcd, cluster, this)
@@ -85,12 +89,12 @@ fn new_side_gives_no_data_without_the_secret_and_a_take_over_keeps_the_users() {
 /// One login serves both sides, and the new side has the earlier password until `follow` has saved the users again.
 #[test]
 fn migration_continues_after_the_password_of_root_has_changed() {
-    let (etcd, cluster, this) = sides();
+    let (mut etcd, cluster, this) = sides();
     let old = Etcdctl::at(&etcd.url);
     enable_users(&old);
     _ = follow_as_root(&this).interrupt().remaining_output();
     old.lines_with(&[ROOT, "user", "passwd", "root", "--interactive=false"], "changed");
-    this.does(&["cut-over", "--user=root:changed"]);
+    this.cuts_over_with_stop(&mut etcd, &["--user=root:changed"]);
     assert_eq!(Etcdctl::of(&cluster).lines(&["--user=root:changed", "get", "a"]), ["a", "1"]);
 }
 
@@ -139,33 +143,87 @@ fn take_over_completes_the_part_that_was_being_loaded() {
     assert_eq!(Etcdctl::of(&cluster).lines(&["get", "", "--prefix"]), ["a", "2", "z", "2"]);
 }
 
+/// The address that etcd advertises refuses connections all the time, like a loopback address that is dialled on another machine.
 #[test]
-fn cut_over_locks_out_the_users_of_etcd_and_undo_restores_them() {
-    let (etcd, cluster, this) = sides();
+fn etcd_with_users_is_left_unchanged_and_the_operator_confirms_a_stop_that_cannot_be_seen() {
+    let advertised = format!("--advertise-client-urls={}", free_url());
+    let (mut etcd, cluster, this) = sides_from(EtcdProcess::reference(&["--bcrypt-cost=4", &advertised]));
     let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    let lease = put_leased(&old, "lock");
     enable_users(&old);
     _ = follow_as_root(&this).interrupt().remaining_output();
-    this.does(&["cut-over", ROOT]);
-    assert!(old.error(&[ANN, "get", "a"], b"").contains("permission denied"));
-    assert!(old.error(&[ROOT, "get", "a"], b"").contains("authentication failed"));
+    let (running, request) = this.start(&["cut-over", ROOT], STOP);
+    assert!(request.contains(TAKE_OVER[1]), "{request}");
+    assert_eq!(old.lines(&[ANN, "get", "a"]), ["a", "1"]);
+    assert_eq!(old.lines(&[ROOT, "user", "list"]), ["ann", "root"]);
+    running.kill();
+    let take_over = [TAKE_OVER[0], TAKE_OVER[1], ROOT];
+    this.rejects(&take_over, "still accepts connections");
+    etcd.process.kill().expect("it can be killed");
+    this.rejects(&["cut-over", ROOT, "--at-most=2s"], "add --old-side-is-gone");
+    rejects_gets(&this.to, FILLED);
+    assert!(this.does(&take_over).contains("It has all changes of the old side"));
     assert_eq!(new.lines(&[ANN, "get", "a"]), ["a", "1"]);
-    assert_eq!(new.lines(&[ROOT, "user", "list"]), ["ann", "root"], "the lock is not copied");
+    assert!(new.lines(&[ROOT, "lease", "keep-alive", "--once", &lease])[0].contains("TTL(600)"));
     // The auth revisions that the two sides have reported.
     let notes = this.noted();
     let [before, after] =
         [&notes["saved_users"]["revision"], &notes["users"]].map(|revision| revision.as_u64().expect("a number"));
     assert!(after > before, "tokens that etcd has revoked stay invalid");
 
-    let mut lock = this.noted()["lock"].take();
-    this.does(&["undo", ROOT]);
-    // As if it had been killed before it could record that it had deleted its user.
-    lock["has_login"] = false.into();
-    this.note("lock", lock);
-    this.is_at("undoing");
-    this.does(&["undo", ROOT]);
+    // An undo is given up, because etcd does not start.
+    this.start(&["undo", ROOT], "start the members of etcd now").0.kill();
+    assert!(new.error(&[ANN, "get", "a"], b"").contains(LEFT));
+    this.does(&take_over);
+    this.undoes_with_start(&mut etcd, &[ROOT]);
     assert_eq!(old.lines(&[ANN, "put", "a", "2"]), ["OK"]);
     assert_eq!(old.lines(&[ROOT, "user", "list"]), ["ann", "root"]);
     rejects_gets(&this.from, NO_LOGIN);
+}
+
+/// etcd 3.5.1 renews leases without a login.
+#[test]
+fn new_side_opens_only_once_an_etcd_that_renews_leases_in_spite_of_its_lock_has_stopped() {
+    let (mut etcd, cluster, this) = sides_from(EtcdProcess::start());
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    let lease = put_leased(&old, "lock");
+    _ = this.follow("behind").interrupt().remaining_output();
+    assert!(!this.start(&["cut-over"], STOP).0.interrupt().end().1.success());
+    assert!(old.lines(&["user", "list"]).is_empty(), "the lock is reverted");
+    old.put("a", "2");
+
+    this.start(&["cut-over"], STOP).0.kill();
+    etcd.process.pause().expect("it can be paused");
+    let (running, _) = this.start(&["cut-over"], STOP);
+    rejects_gets(&this.to, FILLED);
+    running.kill();
+    etcd.process.resume().expect("it goes on");
+    call(&this.from, async |channel| {
+        let renewal = LeaseKeepAliveRequest { id: i64::from_str_radix(&lease, 16).expect("an id") };
+        let (requests, mut queued) = mpsc::unbounded_channel();
+        let sent = stream::iter([renewal]).chain(stream::poll_fn(move |context| queued.poll_recv(context)));
+        let mut responses = LeaseClient::new(channel).lease_keep_alive(sent).await.expect("a stream").into_inner();
+        assert_eq!(responses.message().await.expect("it is renewed").map(|response| response.ttl), Some(600));
+        let (running, _) = this.start(&["cut-over"], STOP);
+        // It refuses connections at once, but serves open streams for several seconds.
+        etcd.process.terminate().expect("it can be signalled");
+        assert!(running.remaining_output().concat().contains("Keep etcd stopped"));
+        // The stream may have ended already.
+        _ = requests.send(renewal);
+        let response = responses.message().await;
+        assert!(!matches!(response, Ok(Some(_))), "{response:?}");
+    });
+    assert_eq!(new.get("a"), ["a", "2"]);
+    assert!(new.lines(&["lease", "keep-alive", "--once", &lease])[0].contains("TTL(600)"));
+    this.rejects(&["follow"], "keep it stopped");
+
+    etcd.process.kill().expect("it can be killed");
+    this.undoes_with_start(&mut etcd, &["--lose-writes"]);
+    // As if it had been killed before it could record that it had removed the lock.
+    this.note("is_locked", true.into());
+    this.is_at("undoing");
+    this.does(&["undo"]);
+    assert!(old.lines(&["user", "list"]).is_empty());
 }
 
 #[test]
@@ -198,13 +256,16 @@ fn side_that_clients_have_left_rejects_gets_and_braid_also_open_keep_alive_strea
 
 #[test]
 fn watch_from_a_final_delete_at_which_etcd_was_compacted_is_cancelled_and_etcd_can_follow_back() {
-    let (etcd, cluster, this) = sides();
+    let (etcd, cluster, this) = sides_from(EtcdProcess::start());
     let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
     old.put("k", "1");
     old.lines(&["del", "k"]);
     old.lines(&["compaction", "4", "--physical"]);
     this.cuts_over();
     assert!(new.error(&["get", "k", "--rev=4"], b"").contains("has been compacted"), "so a watch from there ends");
+    // Only older releases drop that delete. Without leases they need not stop, but only braid 0.7.0 has begun to keep them in sync.
+    this.rejects(&["follow"], "renews leases in spite of its lock");
+    this.is_at("returning");
     let running = this.follow("behind");
     new.put("b", "1");
     this.reaches(new.revision_of("b"));

@@ -25,7 +25,7 @@ fn replicate_wrongly(this: &MigrateRun, revision: i64, puts: &[(&'static str, &'
 #[test]
 fn cut_over_finds_wrong_values_with_the_same_crc_and_extra_or_missing_keys() {
     // Changed keys are read in transactions.
-    let (etcd, cluster) = (EtcdProcess::with_flags(&["--max-txn-ops=2"]), TestCluster::dev(&[]));
+    let (etcd, cluster) = (EtcdProcess::reference(&["--max-txn-ops=2"]), TestCluster::dev(&[]));
     let (old, this) = (Etcdctl::at(&etcd.url), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
     old.put("a", "1");
     _ = this.follow("behind").interrupt().remaining_output();

@@ -44,7 +44,7 @@ pub struct SidesArgs {
     #[arg(long, value_name = "FILE", global = true, requires = "from_cert")]
     pub from_key: Option<PathBuf>,
 
-    /// Confirm that no etcd client has a certificate with the common name root; required to keep etcd in sync with --from-cert
+    /// Confirm that no etcd client has a certificate with the common name root; without this, a cut-over with --from-cert waits until etcd is stopped
     #[arg(long, global = true)]
     pub no_root_certificate: bool,
 
@@ -103,7 +103,7 @@ pub enum MigrateCommand {
         listen_metrics_urls: Vec<Url>,
     },
     /// Switches writes to the new cluster; may lose writes with --old-side-is-gone. Compares all keys, then briefly blocks writes to etcd
-    /// to copy and compare the last changes
+    /// to copy and compare the last changes. If etcd would still renew leases, waits until you have stopped it
     CutOver {
         /// The state directory.
         #[command(flatten)]
@@ -111,7 +111,8 @@ pub enum MigrateCommand {
         /// Abort and re-enable writes on etcd if they are blocked for longer than this
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
         at_most: Duration,
-        /// Loses all changes not yet copied: cut over without etcd, whose members have all stopped permanently
+        /// Loses all changes not yet copied: cut over without etcd, whose members have all stopped. Loses nothing after a cut-over has asked
+        /// you to stop etcd
         #[arg(long)]
         old_side_is_gone: bool,
     },
@@ -124,10 +125,10 @@ pub enum MigrateCommand {
         /// If etcd is kept in sync: abort and re-enable writes on the new cluster if they are blocked for longer than this
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
         at_most: Duration,
-        /// Loses writes: roll back even if the new cluster has writes that etcd lacks
+        /// Loses writes: roll back even if the new cluster has writes that etcd lacks. Ends all leases
         #[arg(long)]
         lose_writes: bool,
-        /// May lose writes: roll back without the new cluster, whose servers have all stopped permanently
+        /// May lose writes: roll back without the new cluster, whose servers have all stopped permanently. Ends all leases
         #[arg(long)]
         new_side_is_gone: bool,
     },

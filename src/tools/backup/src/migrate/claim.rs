@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::clusters::{self, NEW, OLD, Sides};
 use super::import::{self, Import};
 use super::state_dir::{MigrationStage, MoveState};
-use super::{fence, leases, users};
+use super::{fence, leases, old_members, users};
 use crate::backup::say;
 
 /// The id of the lease: "braid" in ASCII.
@@ -64,13 +64,21 @@ pub async fn withdraw(sides: &Sides, state: &MoveState) -> Result<()> {
 /// Lets clients write to the new side, unless the old one says that it is open. Idempotent.
 pub async fn open_new(sides: &Sides, state: &MoveState) -> Result<()> {
     if fence::is_up(&sides.new, state.id).await.context(NEW)? {
-        unless_unresponsive(OLD, old_must_be_closed(sides, state)).await?;
+        old_must_not_be_open(sides, state).await?;
     }
     ensure!(
         !fence::is_up(&sides.new, LEFT.member_id).await.context(NEW)?,
         "an undo has moved clients back from {NEW}, which stays closed. The state directory is an outdated copy"
     );
     fence::lower(&sides.new, state.id).await.context(NEW)
+}
+
+/// Fails if the old side, which may be stopped or lost, says that it is open.
+pub async fn old_must_not_be_open(sides: &Sides, state: &MoveState) -> Result<()> {
+    if state.needs_stop && old_members::have_stopped(state).await {
+        return Ok(());
+    }
+    unless_unresponsive(OLD, old_must_be_closed(sides, state)).await
 }
 
 /// Fails unless this move keeps clients from writing to the old side.

@@ -12,10 +12,10 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 
 use super::change_log::ChangeLog;
-use super::etcd_lock::ROOT;
 use super::events::SideWatch;
 use super::fence::{self, UNUSED_KEY};
 use super::state_dir::{MigrationStage, MoveState};
+use super::users::ROOT;
 use crate::args::backup::ConnectionArgs;
 use crate::args::migrate::SidesArgs;
 use crate::backup::history_hold;
@@ -42,6 +42,8 @@ pub struct Sides {
     /// look like an expired one.
     pub leases: RwLock<()>,
     args: SidesArgs,
+    /// How [`Self::old`] connects and logs in.
+    old_args: ConnectionArgs,
     /// See [`Self::authorize`].
     secret: OnceLock<AsciiMetadataValue>,
 }
@@ -61,24 +63,22 @@ impl Sides {
         let (mut old, mut new) = (args.old_side(), args.new_side());
         ensure!(!old.endpoints.is_empty(), "--from is missing: specify the client URLs of the source etcd cluster");
         ensure!(!new.endpoints.is_empty(), "--to is missing: specify the client URLs of the new cluster");
-        if let Some(state) = state
-            && let Some(lock) = state.lock.as_ref().filter(|lock| lock.has_login)
-        {
-            (old.user, old.password) = (Some(lock.user.clone()), Some(state.password.clone()));
+        if let Some(state) = state.filter(|state| state.is_locked) {
+            (old.user, old.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
         }
         // Once the take-over is complete, the operator may change that password.
         if let Some(state) = state.filter(|state| state.has_substitute_root && state.stage != MigrationStage::Moved) {
             (new.user, new.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
         }
-        let (old, new) = (old.etcd_client().context("--from")?, new.client().context("--to")?);
         let sides = Self {
-            old,
-            new,
+            old: old.etcd_client().context("--from")?,
+            new: new.client().context("--to")?,
             behind: LagMetrics::begin(),
             change_log: Mutex::default(),
             paused_watch: Mutex::default(),
             leases: RwLock::default(),
             args: args.clone(),
+            old_args: old,
             secret: OnceLock::new(),
         };
         // Once the new side has opened, it has all users.
@@ -96,34 +96,24 @@ impl Sides {
 
     /// Another connection to the old side, for work in parallel.
     pub fn reconnect_old(&self) -> Result<CommandClient> {
-        self.args.old_side().etcd_client().context("--from")
+        self.old_args.etcd_client().context("--from")
     }
 
     /// A separate connection to each address of the new side: those in --to, and `more`. Without `logs_in` they have no user.
     pub fn new_each(&self, more: &[&str], logs_in: bool) -> Result<Vec<CommandClient>> {
-        let mut side = self.args.new_side();
-        if !logs_in {
-            (side.user, side.password) = (None, None);
-        }
-        let open = |target| ConnectionArgs { endpoints: vec![target], ..side.clone() }.etcd_client().context("--to");
-        let mut ways: Vec<CommandClient> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
-        let others = more.iter().filter_map(|url| url.parse::<EndpointArg>().ok());
-        let others = others.filter(|target| !side.endpoints.contains(target));
-        // An address that is not usable from here is like one that does not answer.
-        ways.extend(others.filter_map(|target| open(target).ok()));
+        let ways = connect_each(self.args.new_side(), more, logs_in).context("--to")?;
         if let Some(secret) = self.secret.get() {
             ways.iter().for_each(|way| way.use_restore_secret(secret));
         }
         Ok(ways)
     }
 
-    /// A separate connection to each address of the old side, without a user.
-    pub fn old_each(&self) -> Result<Vec<CommandClient>> {
-        let side = ConnectionArgs { user: None, password: None, ..self.args.old_side() };
-        let open = |target: &EndpointArg| {
-            ConnectionArgs { endpoints: vec![target.clone()], ..side.clone() }.etcd_client().context("--from")
-        };
-        side.endpoints.iter().map(open).collect()
+    /// A separate connection to each address of the old side: those in --from, and `more`. Without `logs_in` they have no user.
+    pub fn old_each(&self, more: &[&str], logs_in: bool) -> Result<Vec<CommandClient>> {
+        let mut ways = connect_each(self.old_args.clone(), more, logs_in).context("--from")?;
+        // A member may also advertise an address without TLS, which must not receive the password.
+        ways.retain(|way| !logs_in || way.url().has_tls() || !self.old.url().has_tls());
+        Ok(ways)
     }
 
     /// New connections that use the current notes.
@@ -190,6 +180,19 @@ async fn is_braid(client: &CommandClient) -> Result<bool> {
     is_braid.await
 }
 
+fn connect_each(mut side: ConnectionArgs, more: &[&str], logs_in: bool) -> Result<Vec<CommandClient>> {
+    if !logs_in {
+        (side.user, side.password) = (None, None);
+    }
+    let open = |target| ConnectionArgs { endpoints: vec![target], ..side.clone() }.etcd_client();
+    let mut ways: Vec<CommandClient> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
+    let others = more.iter().filter_map(|url| url.parse::<EndpointArg>().ok());
+    let others = others.filter(|target| !side.endpoints.contains(target));
+    // An address that is not usable from here is like one that does not answer.
+    ways.extend(others.filter_map(|target| open(target).ok()));
+    Ok(ways)
+}
+
 fn must_be_cluster(found: u64, side: &str, cluster: u64) -> Result<()> {
     ensure!(
         found == cluster,
@@ -205,10 +208,15 @@ pub async fn now(client: &CommandClient) -> Result<ClusterRevision> {
 
 /// The same, from one endpoint.
 pub async fn now_by(session: &EndpointSession) -> Result<ClusterRevision, Status> {
+    let ResponseHeader { cluster_id, revision, .. } = header_by(session).await?;
+    Ok(ClusterRevision { cluster: cluster_id, revision })
+}
+
+/// The header of a linearizable read at one endpoint.
+pub async fn header_by(session: &EndpointSession) -> Result<ResponseHeader, Status> {
     let request = RangeRequest { key: UNUSED_KEY.into(), count_only: true, ..RangeRequest::default() };
     let response = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
-    let ResponseHeader { cluster_id, revision, .. } = response.header.unwrap_or_default();
-    Ok(ClusterRevision { cluster: cluster_id, revision })
+    Ok(response.header.unwrap_or_default())
 }
 
 #[cfg(test)]

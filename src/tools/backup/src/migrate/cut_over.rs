@@ -6,31 +6,32 @@
 //! 1. The old side starts to reject writes.
 //! 2. The new side receives everything up to that revision.
 //! 3. The keys that have changed since the comparison, and the numbers of keys, are compared.
-//! 4. The old side's leases and users are saved in the state directory, and the old side is locked: it serves no client any more.
+//! 4. The old side's leases and users are saved in the state directory, and the old side is locked. Unless that provably keeps all clients
+//!    from renewing leases, the operator stops it ([`old_members`]).
 //! 5. The new side receives the leases, each with its full TTL, and the users. That ends its import.
 //! 6. The new side accepts writes.
 //!
 //! The new side is fenced from before step 1 to step 6, so a step 5 whose outcome is unknown lets no client write.
 //!
 //! If a step fails or takes too long, everything is undone, and clients stay on the old side. If the command is killed, run it again: every
-//! step is idempotent. From step 4 on, the new side cannot follow the old one any more.
+//! step is idempotent. From step 5 on, the new side cannot follow the old one any more.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::NoResponseError;
+use braid_command::stop::StopSignal;
 use braid_control::pb::{RestoreEnd, RestorePart};
 use tokio::time::{Instant, timeout};
 
 use super::changed_keys::ActiveSide;
 use super::clusters::{self, NEW, OLD, Sides};
 use super::compare::SideComparison;
-use super::etcd_lock::EtcdLock;
 use super::follow::{self, FollowUntil};
 use super::import::Import;
 use super::state_dir::{MigrationDir, MigrationStage, MoveState};
 use super::undo::AcceptedLosses;
-use super::{claim, fence, leases, lockout, servers, take_over, undo, users};
+use super::{claim, fence, leases, lockout, old_members, servers, take_over, undo, users};
 use crate::ProgramHooks;
 use crate::backup::say;
 
@@ -61,10 +62,16 @@ pub async fn run(
     }
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     match state_dir.state()?.stage {
-        MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving | MigrationStage::Granting => {}
+        MigrationStage::Begun | MigrationStage::Following => {}
+        MigrationStage::Moving | MigrationStage::Closing | MigrationStage::Granting => {}
         // The new side has everything, and the old one may be gone by now.
-        MigrationStage::Opening => sides.must_be_new(state_dir.state()?).await?,
-        MigrationStage::Moved | MigrationStage::Returning => return reopen(sides, state_dir.state()?).await,
+        MigrationStage::Opening => {
+            sides.must_be_new(state_dir.state()?).await?;
+            must_stay_stopped(sides, state_dir.state()?, old_side_is_gone, &stop).await?;
+        }
+        MigrationStage::Moved | MigrationStage::Returning => {
+            return reopen(sides, state_dir.state()?, old_side_is_gone, &stop).await;
+        }
         MigrationStage::Leaving | MigrationStage::Undoing => {
             bail!("clients are being moved back to the old side: run braid migrate undo again")
         }
@@ -74,7 +81,8 @@ pub async fn run(
             )
         }
     }
-    let was_killed = matches!(state_dir.state()?.stage, MigrationStage::Moving | MigrationStage::Granting);
+    let was_killed =
+        matches!(state_dir.state()?.stage, MigrationStage::Moving | MigrationStage::Closing | MigrationStage::Granting);
     let prepared = tokio::select! {
         prepared = prepare(sides, state_dir) => prepared,
         () = stop.requested() => Err(anyhow!("stopped before anything was changed")),
@@ -92,19 +100,23 @@ pub async fn run(
     };
 
     let begun = Instant::now();
+    let moving = async {
+        let switched = timeout(at_most, switch_sides(sides, state_dir, &mut comparison)).await;
+        switched.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))?;
+        // Without a time limit, because a stopped etcd cannot be reopened instead.
+        if state_dir.state()?.needs_stop { open(sides, state_dir).await } else { Ok(()) }
+    };
     let moved = tokio::select! {
-        moved = timeout(at_most, switch_sides(sides, state_dir, &mut comparison)) => {
-            moved.unwrap_or_else(|_| Err(anyhow!("it took longer than --at-most {at_most:?}")))
-        }
+        moved = moving => moved,
         () = stop.requested() => Err(anyhow!("it was stopped")),
     };
     let Err(why) = moved else {
         say(format_args!(
-            "clients can use the new cluster, from revision {} on; writes were rejected for {:.1} s. The old side \
-             is locked; unless it has users, braid migrate follow keeps it in sync from now on. braid \
+            "clients can use the new cluster, from revision {} on; writes were rejected for {:.1} s. {}. braid \
              migrate undo reverts the cut-over",
             state_dir.state()?.opened,
-            begun.elapsed().as_secs_f64()
+            begun.elapsed().as_secs_f64(),
+            if state_dir.state()?.needs_stop { "Keep etcd stopped" } else { "The old side is locked" }
         ));
         return Ok(());
     };
@@ -124,6 +136,11 @@ pub async fn run(
             "clients can use the new cluster anyway, and the old side rejects writes, because the cut-over could not \
              be reverted ({error:#})"
         ))),
+        Err(error) if state_dir.state().is_ok_and(|state| state.needs_stop) => Err(why.context(format!(
+            "clients were not moved, and the old side could not be reopened ({error:#}): run braid migrate undo, or \
+             cut-over again. If all members have stopped but cannot be reached, add --old-side-is-gone, which loses \
+             nothing now"
+        ))),
         Err(error) => Err(why.context(format!(
             "clients were not moved, and the old side may still reject writes ({error:#}): run braid migrate undo, or \
              cut-over again"
@@ -136,11 +153,20 @@ async fn prepare(sides: &Sides, state_dir: &mut MigrationDir) -> Result<SideComp
     let state = state_dir.state()?.clone();
     let is_first = match state.stage {
         MigrationStage::Opening => return Ok(SideComparison::new(ActiveSide::Old)),
-        MigrationStage::Granting => {
+        MigrationStage::Closing | MigrationStage::Granting if state.needs_stop => {
+            sides.must_be_new(&state).await?;
+            claim::old_must_not_be_open(sides, &state).await?;
+            return Ok(SideComparison::new(ActiveSide::Old));
+        }
+        MigrationStage::Closing | MigrationStage::Granting => {
             sides.must_be(&state).await?;
             claim::take_old(sides, state.id).await?;
             claim::old_must_be_closed(sides, &state).await?;
-            ensure!(state.lock.is_some(), "a cut-over with --old-side-is-gone was interrupted: repeat it, or undo it");
+            ensure!(
+                state.is_locked || state.stage == MigrationStage::Closing,
+                "a cut-over with --old-side-is-gone was interrupted: repeat it, or undo it"
+            );
+            old_members::record_addresses(sides, state_dir).await?;
             return Ok(SideComparison::new(ActiveSide::Old));
         }
         MigrationStage::Moving => {
@@ -157,6 +183,7 @@ async fn prepare(sides: &Sides, state_dir: &mut MigrationDir) -> Result<SideComp
     follow::until(sides, state_dir, FollowUntil::Near(NEAR)).await?;
     follow::save_users(sides, state_dir).await?;
     servers::record_addresses(&sides.new, state_dir).await?;
+    old_members::record_addresses(sides, state_dir).await?;
     let mut comparison = match state_dir.state()?.compared.clone() {
         Some(checkpoint) => {
             say("resuming the comparison");
@@ -177,16 +204,29 @@ pub async fn fence_new(sides: &Sides, state: &MoveState) -> Result<()> {
 }
 
 /// Lets clients write to the new side again if an undo that was killed has closed it.
-async fn reopen(sides: &Sides, state: &MoveState) -> Result<()> {
+async fn reopen(sides: &Sides, state: &MoveState, old_side_is_gone: bool, stop: &StopSignal) -> Result<()> {
     sides.must_be_new(state).await?;
     ensure!(
         fence::is_up(&sides.new, state.id).await.context(NEW)?,
         "this migration is finished, and clients use the new side already. braid migrate follow keeps the old side in \
          sync, and braid migrate undo rolls back"
     );
+    must_stay_stopped(sides, state, old_side_is_gone, stop).await?;
     claim::open_new(sides, state).await?;
     say("clients can use the new cluster again");
     Ok(())
+}
+
+/// If an earlier command has had the old side stopped, waits for that again, because it may have been started since.
+async fn must_stay_stopped(sides: &Sides, state: &MoveState, old_side_is_gone: bool, stop: &StopSignal) -> Result<()> {
+    match (state.needs_stop, old_side_is_gone) {
+        (false, _) => Ok(()),
+        (true, true) => servers::old_must_be_gone(sides, state).await,
+        (true, false) => tokio::select! {
+            stopped = old_members::wait_until_stopped(sides, state) => stopped,
+            () = stop.requested() => Err(anyhow!("stopped before anything was changed")),
+        },
+    }
 }
 
 /// Compares all keys while clients keep working, and then their changes, for as long as the rounds get shorter.
@@ -221,9 +261,10 @@ async fn compare(sides: &Sides, state_dir: &mut MigrationDir, comparison: &mut S
     }
 }
 
-/// Does the cut-over. The old side is fenced from the start.
+/// Does the cut-over, but leaves the opening to the caller if the old side has been stopped. The old side is fenced from the start.
 async fn switch_sides(sides: &Sides, state_dir: &mut MigrationDir, comparison: &mut SideComparison) -> Result<()> {
-    if !matches!(state_dir.state()?.stage, MigrationStage::Granting | MigrationStage::Opening) {
+    if !matches!(state_dir.state()?.stage, MigrationStage::Closing | MigrationStage::Granting | MigrationStage::Opening)
+    {
         state_dir.is_at(MigrationStage::Moving)?;
         say("the old side rejects writes from now on");
         fence::raise(&sides.old, state_dir.state()?.id).await.context(OLD)?;
@@ -232,12 +273,30 @@ async fn switch_sides(sides: &Sides, state_dir: &mut MigrationDir, comparison: &
         say(compare(sides, state_dir, comparison).await?);
         save_ending(sides, state_dir).await?;
     }
-    if state_dir.state()?.stage == MigrationStage::Opening {
-        return open(sides, state_dir).await;
+    if state_dir.state()?.stage != MigrationStage::Opening {
+        close_old(&sides.reconnect(state_dir.state()?)?, state_dir).await?;
+        state_dir.is_at(MigrationStage::Granting)?;
     }
-    let sides = lockout::close(sides, state_dir).await?;
-    lockout::report_gaps(&sides).await?;
-    open(&sides, state_dir).await
+    if state_dir.state()?.needs_stop { Ok(()) } else { open(&sides.reconnect(state_dir.state()?)?, state_dir).await }
+}
+
+/// Returns once the fenced old side can renew no lease. Idempotent.
+async fn close_old(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    let state = state_dir.state()?.clone();
+    if state.is_locked && !state.needs_stop {
+        lockout::close(&sides.old, &state.password).await?;
+        let Some(why) = old_members::find_renewing(sides, &state).await? else {
+            say("the old side renews no leases; after the cut-over, braid migrate follow keeps it in sync");
+            return Ok(());
+        };
+        say(format_args!("{why}, so it cannot be kept in sync"));
+        // Behind the fence, it grants none.
+        if leases::ids(&sides.old).await.context(OLD)?.is_empty() {
+            return Ok(());
+        }
+    }
+    state_dir.set_state(MoveState { needs_stop: true, ..state })?;
+    old_members::wait_until_stopped(sides, state_dir.state()?).await
 }
 
 /// Saves all that the new side still needs from the old one, so that the cut-over can be completed without it.
@@ -255,12 +314,8 @@ async fn save_ending(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> 
     });
     let ending = RestorePart { leases, end, ..state_dir.load(users::SAVED)? };
     state_dir.save(ENDING, &ending)?;
-    let mut lock = EtcdLock::new(state.id, &ending.users);
-    // Releases that report no version would take a hash for the empty password.
-    if version.is_none() {
-        lock.keep_root_password();
-    }
-    state_dir.set_state(MoveState { lock: Some(lock), stage: MigrationStage::Granting, ..state })
+    let is_locked = lockout::leak(sides, &state).await?.is_none();
+    state_dir.set_state(MoveState { is_locked, needs_stop: !is_locked, stage: MigrationStage::Closing, ..state })
 }
 
 /// Gives the new side what is saved in [`ENDING`], and lets clients write to it. Idempotent.

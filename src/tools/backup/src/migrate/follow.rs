@@ -81,7 +81,8 @@ pub async fn run(program: &dyn ProgramHooks, sides: &Sides, state_dir: &mut Migr
     tokio::select! {
         ended = async {
             if state_dir.begun().is_some_and(|state| matches!(state.stage, MigrationStage::Moved | MigrationStage::Returning)) {
-                return reverse_sync::follow(&reverse_sync::begin(sides, state_dir).await?, state_dir, FollowUntil::Never).await.map(drop);
+                reverse_sync::begin(sides, state_dir).await?;
+                return reverse_sync::follow(sides, state_dir, FollowUntil::Never).await.map(drop);
             }
             begin(sides, state_dir).await?;
             // The next cut-over may be days away.
@@ -151,7 +152,7 @@ pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
     );
     match state.stage {
         MigrationStage::Begun | MigrationStage::Following => {}
-        MigrationStage::Moving | MigrationStage::Granting | MigrationStage::Opening => bail!(
+        MigrationStage::Moving | MigrationStage::Closing | MigrationStage::Granting | MigrationStage::Opening => bail!(
             "a cut-over was interrupted, and {OLD} may reject writes: run braid migrate cut-over again, or braid \
              migrate undo"
         ),

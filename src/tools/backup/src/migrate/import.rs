@@ -23,8 +23,8 @@ use crate::restore::load::source_root;
 
 /// Approximate bytes of leases and their keys per message.
 const LEASE_BYTES: usize = 4 << 20;
-/// TTL in seconds of the leases after a take-over. Only the old side knew their own. Most clients renew theirs several times a minute, and
-/// the keys of clients that have ended should not stay for long.
+/// Seconds for which leased keys stay after a take-over. Only the old side knew the leases' own TTL. Most clients renew theirs several times
+/// a minute, so they find out in time that the lease has ended.
 pub const UNKNOWN_TTL: i64 = 60;
 const START_AGAIN: &str = "Start again with empty directories for the new cluster and for this migration";
 

@@ -24,6 +24,17 @@ pub async fn of(client: &CommandClient) -> Result<Vec<RestoredLease>> {
     Ok(asked.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
 }
 
+/// The id of a lease that has keys.
+pub async fn any_with_keys(client: &CommandClient) -> Result<Option<i64>> {
+    let mut asked = stream::iter(ids(client).await?).map(|id| one(client, id)).buffer_unordered(AT_ONCE);
+    while let Some(lease) = asked.try_next().await? {
+        if let Some(lease) = lease.filter(|lease| !lease.keys.is_empty()) {
+            return Ok(Some(lease.id));
+        }
+    }
+    Ok(None)
+}
+
 /// Grants the old side the leases that only the new one has. Revokes those that have ended on the new side, once their keys are gone.
 /// Returns the ids of the old side's leases.
 pub async fn copy_back(sides: &Sides) -> Result<BTreeSet<i64>> {

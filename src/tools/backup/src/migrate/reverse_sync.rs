@@ -21,14 +21,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use super::changed_keys::ActiveSide;
 use super::clusters::{self, NEW, OLD, Sides};
 use super::compare::{Mismatch, SideComparison};
-use super::etcd_lock::EtcdLock;
 use super::events::{ChangeBatch, SideWatch};
 use super::follow::{FollowUntil, retry_unanswered, through};
 use super::interruption::Interruption;
-use super::replay::{Diverged, compact, must_be_at, replay, void};
+use super::replay::{Diverged, TooFarAhead, compact, must_be_at, replay, void};
 use super::replication_lag::ReplicationLag;
 use super::state_dir::{MigrationDir, MigrationStage, MoveState};
-use super::{claim, fence, lease_renewal, leases, lockout, servers, undo, users};
+use super::{claim, fence, lease_renewal, leases, lockout, old_members, servers, undo, users};
 use crate::backup::{history_hold, say};
 
 /// Time between two queries for the new side's revision.
@@ -56,36 +55,41 @@ pub struct SyncState {
     comparison: SideComparison,
 }
 
-/// Changes the old side from rejecting all writes to accepting only ours. Returns connections that can write to it. Idempotent.
-pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides> {
-    sides.must_be(&state_dir.state()?.clone()).await?;
+/// Changes the old side from rejecting all writes to accepting only ours. Idempotent.
+pub async fn begin(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
+    let state = state_dir.state()?.clone();
     ensure!(
-        !fence::is_up(&sides.new, state_dir.state()?.id).await.context(NEW)?,
+        state.is_locked && !state.needs_stop,
+        "{OLD} cannot be kept in sync, because no lock keeps its clients from renewing leases there: keep it stopped"
+    );
+    sides.must_be(&state).await?;
+    ensure!(
+        !fence::is_up(&sides.new, state.id).await.context(NEW)?,
         "an undo was interrupted, and {NEW} rejects writes: run braid migrate undo again, or cut-over to stay there"
     );
-    if state_dir.state()?.stage == MigrationStage::Moved {
-        if let Some(why) = lockout::leak(sides, state_dir.state()?).await? {
+    if state.stage == MigrationStage::Moved {
+        if let Some(why) = lockout::leak(sides, &state).await? {
             bail!(why);
         }
-        claim::old_must_be_closed(sides, state_dir.state()?).await?;
-        fence::must_be_alone(&sides.old, state_dir.state()?.id).await.context(OLD)?;
+        claim::old_must_be_closed(sides, &state).await?;
+        fence::must_be_alone(&sides.old, state.id).await.context(OLD)?;
         // Before anything changes, because an expired lease would end at once.
         lease_renewal::renew_all(&sides.old).await?;
-        let state = state_dir.state()?.clone();
-        // A take-over has not locked the old side.
-        let lock = state.lock.clone().or_else(|| Some(EtcdLock::new(state.id, &[])));
-        state_dir.set_state(MoveState { lock, stage: MigrationStage::Returning, ..state })?;
+        // The old side will also have the leases that clients get on the new one.
+        if let Some(why) = old_members::find_renewing(sides, &state).await? {
+            bail!("{why}, so it cannot be kept in sync");
+        }
+        state_dir.is_at(MigrationStage::Returning)?;
     }
-    lock(sides, state_dir).await
+    lock(sides, state_dir.state()?).await
 }
 
-/// Locks everyone else out of the old side, and removes its fence. Returns connections that can write to it. Idempotent.
-async fn lock(sides: &Sides, state_dir: &mut MigrationDir) -> Result<Sides> {
-    ensure!(!state_dir.state()?.has_diverged, DIVERGED);
-    claim::old_must_be_closed(sides, state_dir.state()?).await?;
-    let sides = lockout::close(sides, state_dir).await?;
-    lease_renewal::lower_fence(&sides.old, state_dir.state()?.id).await?;
-    Ok(sides)
+/// Locks everyone else out of the old side, and removes its fence. Idempotent.
+async fn lock(sides: &Sides, state: &MoveState) -> Result<()> {
+    ensure!(!state.has_diverged, DIVERGED);
+    claim::old_must_be_closed(sides, state).await?;
+    lockout::close(&sides.old, &state.password).await?;
+    lease_renewal::lower_fence(&sides.old, state.id).await
 }
 
 /// Keeps the old side in sync until `goal` is reached.
@@ -277,7 +281,7 @@ pub async fn run(sides: &Sides, state_dir: &mut MigrationDir, at_most: Duration,
 async fn prepare(sides: &Sides, state_dir: &mut MigrationDir) -> Result<SyncState> {
     sides.must_be_old(state_dir.state()?).await?;
     // The command that started this may have been killed before.
-    lock(sides, state_dir).await?;
+    lock(sides, state_dir.state()?).await?;
     let ready = async {
         let hint = "if the new cluster is permanently lost, use --new-side-is-gone";
         sides.must_be_new(state_dir.state()?).await.context(hint)?;

@@ -79,9 +79,10 @@ pub async fn must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a member of the old side may still be running at an address in --from.
+/// Fails if a member of the old side may still be running at an address in --from, or at one that the cut-over has recorded.
 pub async fn old_must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
-    if let Some(url) = any_running(&sides.old_each()?, state.from).await {
+    let known: Vec<&str> = state.old_addresses.iter().map(String::as_str).collect();
+    if let Some(url) = any_running(&sides.old_each(&known, false)?, state.from).await {
         bail!(
             "{url} still accepts connections, so clients may write to {OLD}: stop all of its members, or omit \
              --old-side-is-gone"
@@ -123,8 +124,8 @@ async fn find_unconfirmed(
 }
 
 /// The members that serve clients.
-async fn members(new: &CommandClient) -> Result<Vec<Member>> {
-    let asked = new.call_with_retry(async |session| {
+pub async fn members(side: &CommandClient) -> Result<Vec<Member>> {
+    let asked = side.call_with_retry(async |session| {
         let request = MemberListRequest { linearizable: true };
         Ok(ClusterClient::new(session.channel.clone())
             .member_list(session.request(request))

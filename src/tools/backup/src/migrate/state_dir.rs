@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
 use super::compare::Checkpoint;
-use super::etcd_lock::EtcdLock;
 use super::users::UsersVersion;
 
 const NOTES: &str = "migration.json";
@@ -57,14 +56,28 @@ pub struct MoveState {
     /// Only calls with this secret can fill, read or open the new side while it is closed.
     pub secret: String,
     /// Set while the old side may be locked.
-    pub lock: Option<EtcdLock>,
-    /// Something else has written to the old side while it was kept in sync.
+    #[serde(default)]
+    pub is_locked: bool,
+    /// The old side would serve clients or renew their leases, so it must not run while the new side is open.
+    #[serde(default)]
+    pub needs_stop: bool,
+    /// The [own addresses](super::old_members) of the old side's members. Empty unless every member has one.
+    #[serde(default)]
+    pub old_addresses: BTreeSet<String>,
+    /// The old side can no longer be kept in sync: something else has written to it, or the new side's revision has jumped.
     pub has_diverged: bool,
     /// Set by an undo if clients may have seen revisions that the old side does not have.
     pub seen: Option<ClosedRevisions>,
     /// How far an interrupted cut-over has compared both sides.
     pub compared: Option<Checkpoint>,
     pub stage: MigrationStage,
+}
+
+impl MoveState {
+    /// Whether a cut-over has saved all that the old side had. A take-over of a lost old side neither locks it nor waits for it.
+    pub fn has_closed_old(&self) -> bool {
+        self.is_locked || self.needs_stop
+    }
 }
 
 /// The newest revisions of both sides while both were closed.
@@ -88,7 +101,9 @@ pub enum MigrationStage {
     Following,
     /// The old side may be fenced.
     Moving,
-    /// The old side is fenced, or lost. It is being locked, and the new side is receiving its leases and users.
+    /// The old side is fenced, and all that it has is saved. It is being locked or stopped. The new side could still continue to follow.
+    Closing,
+    /// The old side is locked, stopped or lost. The new side is receiving its leases and users.
     Granting,
     /// The new side may accept writes.
     Opening,
@@ -218,7 +233,14 @@ fn parse(text: &[u8]) -> Result<MoveState> {
         "this migration was begun by braid 0.6.0 or earlier: end it with that release or with 0.7.0, and use an empty \
          directory for a new migration"
     );
-    MoveState::deserialize(&fields).with_context(damaged)
+    // Release 0.7.0 recorded its lock as an object, and also locked an etcd that had users.
+    ensure!(
+        fields["lock"]["had_users"] != true,
+        "braid 0.7.0 has changed etcd's users for this migration, and only that release can restore them: keep this \
+         directory, and run braid migrate cut-over or undo with 0.7.0. Stop etcd as soon as the cut-over is complete"
+    );
+    let state = MoveState::deserialize(&fields).with_context(damaged)?;
+    Ok(MoveState { is_locked: state.is_locked || fields["lock"].is_object(), ..state })
 }
 
 /// The contents of [`REACHED`]: the number of the move, the revision, and both combined as a check.
@@ -271,6 +293,23 @@ mod tests {
         for text in ["{", "{}", "[]", r#"{"secret": "s", "stage": "moved"}"#] {
             assert_eq!(error(text), "migration.json is damaged");
         }
+    }
+
+    #[test]
+    fn a_lock_of_release_0_7_is_taken_over_unless_it_has_changed_users() {
+        let with = |lock: &str| {
+            let text = format!(
+                r#"{{"id": 7, "from": 1, "to": 2, "base": 4, "base_changes": 3, "compacted": 0, "revision": 4, "opened": 4,
+                "users": 1, "saved_users": null, "has_required_login": false, "has_substitute_root": false, "servers": [],
+                "password": "p", "secret": "s", "lock": {lock}, "has_diverged": false, "seen": null, "compared": null,
+                "stage": "moved"}}"#
+            );
+            parse(text.as_bytes())
+        };
+        assert!(!with("null").expect("it is read").is_locked);
+        assert!(with(r#"{"user": "root", "had_users": false}"#).expect("it is read").is_locked);
+        let refusal = with(r#"{"user": "braid-migrate-7", "had_users": true}"#).expect_err("it is refused");
+        assert!(refusal.to_string().contains("undo with 0.7.0"), "{refusal}");
     }
 
     #[test]

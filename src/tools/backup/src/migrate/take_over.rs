@@ -5,7 +5,7 @@
 //! 1. The last part is loaded again, because it may have reached only some regions.
 //! 2. The revision rises as after a restore, because clients may have seen revisions that are lost. History up to there is compacted, so
 //!    that their watches begin again.
-//! 3. The new side receives the users that `follow` has saved, and grants the leases that its keys belong to.
+//! 3. The new side receives the users that `follow` has saved, and the leases that its keys belong to, which no client can renew.
 //! 4. The new side accepts writes.
 //!
 //! Every step is idempotent. A cut-over that was interrupted after it had saved everything is completed instead, without a loss.
@@ -22,11 +22,11 @@ use braid_world::world;
 
 use super::clusters::{NEW, OLD, Sides};
 use super::cut_over::{self, ENDING};
-use super::etcd_lock::ROOT;
 use super::follow::SNAPSHOT;
 use super::import::{Import, UNKNOWN_TTL};
 use super::state_dir::{MigrationDir, MigrationStage, MoveState};
-use super::{fence, part_loader, servers, users};
+use super::users::{self, ROOT};
+use super::{fence, part_loader, servers};
 use crate::backup::{say, warn};
 
 /// etcd's default.
@@ -54,19 +54,21 @@ pub async fn run(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
             fence::withdraw(&sides.new, LEFT.member_id).await.context(NEW)?;
             state_dir.set_state(MoveState { seen: None, stage: MigrationStage::Opening, ..state })?;
         }
+        MigrationStage::Closing => {
+            state_dir.set_state(MoveState { needs_stop: true, stage: MigrationStage::Granting, ..state })?;
+        }
         MigrationStage::Granting => {}
         _ => save_ending(sides, state_dir).await?,
     }
     cut_over::open(&sides.reconnect(state_dir.state()?)?, state_dir).await?;
-    let MoveState { opened, revision, lock, .. } = state_dir.state()?;
-    // Only a cut-over locks the old side.
-    if lock.is_some() {
+    let state @ MoveState { opened, revision, .. } = state_dir.state()?;
+    if state.has_closed_old() {
         say("clients can use the new cluster. It has all changes of the old side");
     } else {
         say(format_args!(
             "clients can use the new cluster, from revision {opened} on. It has everything up to revision {revision} of \
-             the old side, and the users and roles that braid migrate follow saved last. Later changes are lost. Leases \
-             expire in {UNKNOWN_TTL} s, with their keys, unless clients renew them"
+             the old side, and the users and roles that braid migrate follow saved last. Later changes are lost. All \
+             leases have ended, and their keys stay for {UNKNOWN_TTL} s"
         ));
     }
     Ok(())

@@ -5,7 +5,8 @@
 //! for good, nothing is asked of it.
 //!
 //! The new side is closed in two steps. First it rejects writes, which can be reverted if clients have to stay. Then every server stops to
-//! serve reads and to renew leases, and only after that is the old side unlocked.
+//! serve reads and to renew leases, and only after that is the old side unlocked. An old side that the cut-over had to stop is started
+//! only then, too.
 
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::clusters::{self, NEW, OLD, Sides};
 use super::events::{ChangeBatch, SideWatch};
+use super::follow::retry_unanswered;
 use super::interruption::Interruption;
 use super::state_dir::{ClosedRevisions, MigrationDir, MigrationStage, MoveState};
 use super::{claim, fence, lease_renewal, lockout, replay, reverse_sync, revision_bump, servers, users};
@@ -52,7 +54,10 @@ pub async fn run(
             reverse_sync::run(sides, state_dir, at_most, &stop).await?;
         }
         _ => {
-            must_reach(sides, &state, given_up).await?;
+            if state.needs_stop && sides.must_be_old(&state).await.is_err_and(|why| why.is::<NoResponseError>()) {
+                wait_for_start(sides, state_dir, given_up).await?;
+            }
+            must_reach(sides, state_dir.state()?, given_up).await?;
             back(sides, state_dir, given_up).await?;
         }
     }
@@ -76,6 +81,27 @@ pub async fn run(
     Ok(())
 }
 
+/// Closes the new side, and only then has the operator start the old one, which renews leases as soon as it runs.
+async fn wait_for_start(sides: &Sides, state_dir: &mut MigrationDir, given_up: AcceptedLosses) -> Result<()> {
+    let state = state_dir.state()?.clone();
+    if given_up.new_side {
+        servers::must_be_gone(sides, &state).await?;
+    } else if matches!(state.stage, MigrationStage::Opening | MigrationStage::Moved | MigrationStage::Leaving) {
+        sides.must_be_new(&state).await.context("if the new cluster is permanently lost, use --new-side-is-gone")?;
+        if state.stage != MigrationStage::Leaving {
+            if let Err(why) = close(sides, &state, given_up.writes).await {
+                return Err(stay(sides, state_dir, why).await);
+            }
+            note_closed(sides, state_dir, state.revision, given_up).await?;
+        }
+        leave(sides, &state, given_up.writes).await?;
+    } else {
+        claim::new_must_be_closed(sides, &state).await?;
+    }
+    say("the new side is closed: start the members of etcd now");
+    retry_unanswered(async || sides.must_be_old(&state).await).await
+}
+
 /// Fails unless the sides that are needed answer, and those that are given up are gone.
 async fn must_reach(sides: &Sides, state: &MoveState, given_up: AcceptedLosses) -> Result<()> {
     match state.stage {
@@ -95,10 +121,7 @@ async fn must_reach(sides: &Sides, state: &MoveState, given_up: AcceptedLosses) 
 /// Fails if the old side still has the lock or the fence of this move. It is asked without the password in the notes, as after their loss.
 async fn must_be_as_before(sides: &Sides, before: &MoveState) -> Result<()> {
     let keep = "keep the state directory, and run braid migrate undo again";
-    let is_locked = match &before.lock {
-        Some(lock) => users::names(&sides.old).await.context(OLD).context(keep)?.contains(&lock.user),
-        None => false,
-    };
+    let is_locked = before.is_locked && users::exist(&sides.old).await.context(OLD).context(keep)?;
     let is_fenced = fence::is_up(&sides.old, before.id).await.context(OLD).context(keep)?;
     ensure!(!is_locked && !is_fenced, "{OLD} is still closed by this migration: {keep}");
     Ok(())
@@ -115,7 +138,8 @@ pub async fn back(sides: &Sides, state_dir: &mut MigrationDir, given_up: Accepte
                     return Err(stay(sides, state_dir, why).await);
                 }
             }
-            note_closed(sides, state_dir, given_up).await?;
+            let old = clusters::now(&sides.old).await.context(OLD)?.revision;
+            note_closed(sides, state_dir, old, given_up).await?;
         }
         _ if given_up.new_side => {}
         _ => claim::new_must_be_closed(sides, state_dir.state()?).await?,
@@ -143,10 +167,9 @@ async fn leave(sides: &Sides, state: &MoveState, may_skip_servers: bool) -> Resu
     Ok(())
 }
 
-/// Notes that clients go back, and which revisions they may have seen.
-async fn note_closed(sides: &Sides, state_dir: &mut MigrationDir, given_up: AcceptedLosses) -> Result<()> {
+/// Notes that clients go back, and which revisions they may have seen. `old` is the old side's revision.
+async fn note_closed(sides: &Sides, state_dir: &mut MigrationDir, old: i64, given_up: AcceptedLosses) -> Result<()> {
     let state = state_dir.state()?.clone();
-    let old = clusters::now(&sides.old).await.context(OLD)?.revision;
     let new = if given_up.new_side {
         say(format_args!("the newest revision of the new side is not known: {RESTART}"));
         old.max(state.opened) + AHEAD
@@ -194,6 +217,9 @@ async fn stay(sides: &Sides, state_dir: &mut MigrationDir, why: anyhow::Error) -
         anyhow::Ok(())
     };
     match reopened.await {
+        Ok(()) if state_dir.begun().is_some_and(|state| state.needs_stop) => {
+            why.context("clients stay on the new side, so etcd must not run")
+        }
         Ok(()) => why,
         Err(error) => why.context(format!("{NEW} may still reject writes ({error:#}): run braid migrate cut-over")),
     }
@@ -247,7 +273,7 @@ async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
     match state.stage {
         // An earlier command may have been killed here long ago.
         MigrationStage::Undoing if state.opened > 0 => lease_renewal::lower_fence(&sides.old, state.id).await?,
-        MigrationStage::Undoing => {
+        MigrationStage::Closing | MigrationStage::Undoing => {
             // The lock has kept clients from renewing their leases. But a lease may also have run out because its client has ended, and
             // that must not keep a failed cut-over from reopening the only side that clients know.
             if fence::is_up(&sides.old, state.id).await.context(OLD)?
@@ -255,11 +281,18 @@ async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
             {
                 say(format_args!("leases that have run out now end on the old side ({why:#})"));
             }
+            if state.stage == MigrationStage::Closing {
+                lockout::open(&sides.old, state_dir).await?;
+                // Before clients can write, because a cut-over at the later stage would open the new side without their writes.
+                let unlocked = state_dir.state()?.clone();
+                state_dir.set_state(MoveState { needs_stop: false, stage: MigrationStage::Moving, ..unlocked })?;
+            }
             fence::lower(&sides.old, state.id).await.context(OLD)?;
         }
         // Clients renew their leases on the old side.
         _ => fence::lower(&sides.old, state.id).await.context(OLD)?,
     }
+    let state = state_dir.state()?.clone();
     if matches!(state.stage, MigrationStage::Begun | MigrationStage::Following | MigrationStage::Moving) {
         // The new side has no leases yet, so it can continue to follow.
         return state_dir.set_state(MoveState { compared: None, stage: MigrationStage::Following, ..state });
@@ -274,7 +307,7 @@ async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
     replay::delete_void(&sides.old).await?;
     // From here on clients may write, so a repeated command must not compact.
     state_dir.set_state(MoveState { seen: None, ..state })?;
-    let sides = lockout::open(sides, state_dir).await?;
-    claim::release_old(&sides, state_dir.state()?.id).await?;
-    state_dir.is_at(MigrationStage::Undone)
+    lockout::open(&sides.old, state_dir).await?;
+    claim::release_old(sides, state_dir.state()?.id).await?;
+    state_dir.set_state(MoveState { needs_stop: false, stage: MigrationStage::Undone, ..state_dir.state()?.clone() })
 }

@@ -8,6 +8,8 @@ use braid_proto::etcd::etcdserverpb::{AuthRoleListRequest, AuthStatusRequest, Au
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
+/// The user with all rights, and its role. etcd requires this name for both.
+pub const ROOT: &str = "root";
 /// The file in the state directory with the old side's users and roles.
 pub const SAVED: &str = "users";
 
@@ -45,15 +47,11 @@ pub async fn revision(client: &CommandClient) -> Result<Option<u64>> {
     Ok(version(client).await?.map(|version| version.revision))
 }
 
-pub async fn names(client: &CommandClient) -> Result<Vec<String>> {
+pub async fn exist(client: &CommandClient) -> Result<bool> {
     let listed = client.call_with_retry(async |session| {
         AuthClient::new(session.channel.clone()).user_list(session.request(AuthUserListRequest {})).await
     });
-    Ok(listed.await?.into_inner().users)
-}
-
-pub async fn exist(client: &CommandClient) -> Result<bool> {
-    Ok(!names(client).await?.is_empty())
+    Ok(!listed.await?.into_inner().users.is_empty())
 }
 
 pub async fn roles_exist(client: &CommandClient) -> Result<bool> {
