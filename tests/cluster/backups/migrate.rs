@@ -234,6 +234,17 @@ fn put_leased(server: &Etcdctl, key: &str) -> String {
     lease
 }
 
+/// Fails unless the `lease` of [`put_leased`] has ended, and `key` stays for another TTL.
+#[track_caller]
+fn must_outlive_its_lease(server: &Etcdctl, key: &str, lease: &str) {
+    assert!(server.error(&["lease", "keep-alive", "--once", lease], b"").contains("lease not found"));
+    assert_eq!(server.get(key), [key, "held"]);
+    let found = server.json(&["get", key])["kvs"][0].take();
+    assert_ne!(found["create_revision"], found["mod_revision"], "it keeps its place in a lock's queue");
+    let left = server.json(&["lease", "timetolive", &format!("{:x}", found["lease"].as_i64().expect("a lease"))]);
+    assert!(left["granted-ttl"] == 600 && left["ttl"].as_i64() > Some(500), "{left}");
+}
+
 /// What a client was told: its keys, and the newest revision.
 #[derive(Default)]
 struct Acked {
@@ -486,7 +497,7 @@ fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
         let past = old.output(&[&this.login(), "get", "a", &format!("--rev={}", newest - 1)], b"");
         String::from_utf8_lossy(&past.stderr).contains("has been compacted").then_some(())
     });
-    put_leased(&new, "lock");
+    let held = put_leased(&new, "lock");
     new.put("last", "1");
     this.reaches(new.revision_of("last"));
     _ = running.interrupt().remaining_output();
@@ -515,6 +526,7 @@ fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
     assert!(done && said.contains(&format!("everything up to revision {}", newest + 2)), "{said}");
     assert_eq!([old.get("last"), old.get("still")].concat(), ["last", "1"]);
     assert_eq!(old.lines(&["get", "events/", "--prefix"]), Vec::<String>::new());
+    must_outlive_its_lease(&old, "lock", &held);
     old.put("goes", "on");
 }
 
@@ -822,12 +834,13 @@ fn etcd_assigns_no_revision_that_clients_have_seen_and_can_move_again() {
 
     let cluster = TestCluster::dev(&[]);
     let (new, this) = (Etcdctl::of(&cluster), MigrateRun::new(&etcd.url, &cluster.endpoints[0]));
-    put_leased(&old, "lock");
+    let held = put_leased(&old, "lock");
     this.cuts_over();
     new.put("a", "lost");
     let next = format!("--rev={}", newest_revision(&new, &[]) + 1);
     this.does(&["undo", "--lose-writes"]);
     assert!(old.error(&["get", "a", &next], b"").contains("has been compacted"), "so a watch from there ends");
+    must_outlive_its_lease(&old, "lock", &held);
 }
 
 #[test]

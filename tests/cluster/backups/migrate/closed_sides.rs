@@ -8,7 +8,7 @@ use futures::stream::{self, StreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Code;
 
-use super::{FILLED, LEFT, MigrateRun, STOP, call, put_leased, rejects_gets};
+use super::{FILLED, LEFT, MigrateRun, STOP, call, must_outlive_its_lease, put_leased, rejects_gets};
 use crate::api::etcdctl::Etcdctl;
 use crate::harness::clients::RunningProgram;
 use crate::harness::etcd::EtcdProcess;
@@ -219,6 +219,7 @@ fn new_side_opens_only_once_an_etcd_that_renews_leases_in_spite_of_its_lock_has_
 
     etcd.process.kill().expect("it can be killed");
     this.undoes_with_start(&mut etcd, &["--lose-writes"]);
+    must_outlive_its_lease(&old, "lock", &lease);
     // As if it had been killed before it could record that it had removed the lock.
     this.note("is_locked", true.into());
     this.is_at("undoing");

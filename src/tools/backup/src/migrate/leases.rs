@@ -6,17 +6,23 @@ use anyhow::{Context as _, Result};
 use braid_command::client::CommandClient;
 use braid_control::pb::RestoredLease;
 use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use braid_proto::etcd::etcdserverpb::{LeaseLeasesRequest, LeaseRevokeRequest};
+use braid_proto::etcd::etcdserverpb::request_op::Request;
+use braid_proto::etcd::etcdserverpb::{Compare, LeaseLeasesRequest, LeaseRevokeRequest, PutRequest};
+use braid_world::world;
+use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
-use super::claim;
 use super::clusters::{self, NEW, OLD, Sides};
+use super::{claim, replay};
 pub use crate::calls::grant_lease as grant;
 use crate::calls::look_up_lease;
 
 /// Leases that are queried or changed in parallel.
 const AT_ONCE: usize = 32;
+/// Keys of one lease that are moved in parallel.
+const KEYS_AT_ONCE: usize = 8;
 
 /// All leases with their full TTL and their keys, including expired ones that could not be ended.
 pub async fn of(client: &CommandClient) -> Result<Vec<RestoredLease>> {
@@ -33,6 +39,38 @@ pub async fn any_with_keys(client: &CommandClient) -> Result<Option<i64>> {
         }
     }
     Ok(None)
+}
+
+/// Revokes all leases of the old side, so that their holders find out about a loss. The keys of each move to a lease with the same TTL
+/// that no client knows, so they stay until the holder has found out. If this is repeated, the keys move once more.
+pub async fn replace_all(sides: &Sides) -> Result<()> {
+    let ids = ids(&sides.old).await.context(OLD)?;
+    stream::iter(ids).map(|id| replace(sides, id)).buffer_unordered(AT_ONCE).try_collect::<()>().await.context(OLD)
+}
+
+async fn replace(sides: &Sides, id: i64) -> Result<()> {
+    let successor = (world::random_u64() >> 1).max(1) as i64;
+    // On an etcd that is not locked, a client may attach another key meanwhile.
+    while let Some(lease) = one(&sides.old, id).await?.filter(|lease| !lease.keys.is_empty()) {
+        grant(&sides.old, successor, lease.ttl).await?;
+        let moved = stream::iter(lease.keys).map(|key| move_key(&sides.old, key, id, successor));
+        moved.buffer_unordered(KEYS_AT_ONCE).try_collect::<()>().await?;
+    }
+    let _revoking = sides.leases.read().await;
+    revoke(&sides.old, id).await
+}
+
+/// Attaches `key` to the lease `to` if it still belongs to `from`. It keeps its create revision, which is its place in a lock's queue.
+async fn move_key(old: &CommandClient, key: Bytes, from: i64, to: i64) -> Result<()> {
+    let is_attached = Compare {
+        key: key.clone(),
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Lease.into(),
+        target_union: Some(TargetUnion::Lease(from)),
+        ..Compare::default()
+    };
+    let put = Request::RequestPut(PutRequest { key, lease: to, ignore_value: true, ..PutRequest::default() });
+    replay::commit(old, is_attached, vec![put]).await.map(drop)
 }
 
 /// Grants the old side the leases that only the new one has. Revokes those that have ended on the new side, once their keys are gone.

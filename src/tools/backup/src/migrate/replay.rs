@@ -147,7 +147,7 @@ async fn voids(old: &CommandClient, revision: i64) -> Result<i64> {
 }
 
 /// Runs `ops` in one transaction if `before` holds. Returns the revision after it.
-async fn commit(old: &CommandClient, before: Compare, ops: Vec<Request>) -> Result<i64> {
+pub async fn commit(old: &CommandClient, before: Compare, ops: Vec<Request>) -> Result<i64> {
     let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
     let request = TxnRequest { compare: vec![before], success, failure: Vec::new() };
     let response = old.call_with_retry(async |session| {

@@ -7,6 +7,8 @@
 //! The new side is closed in two steps. First it rejects writes, which can be reverted if clients have to stay. Then every server stops to
 //! serve reads and to renew leases, and only after that is the old side unlocked. An old side that the cut-over had to stop is started
 //! only then, too.
+//!
+//! After a loss, the old side's leases end, because it may have the key of a lock that another client has taken since.
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ use super::events::{ChangeBatch, SideWatch};
 use super::follow::retry_unanswered;
 use super::interruption::Interruption;
 use super::state_dir::{ClosedRevisions, MigrationDir, MigrationStage, MoveState};
-use super::{claim, fence, lease_renewal, lockout, replay, reverse_sync, revision_bump, servers, users};
+use super::{claim, fence, lease_renewal, leases, lockout, replay, reverse_sync, revision_bump, servers, users};
 use crate::ProgramHooks;
 use crate::backup::say;
 
@@ -298,6 +300,9 @@ async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
         return state_dir.set_state(MoveState { compared: None, stage: MigrationStage::Following, ..state });
     }
     if let Some(seen) = state.seen {
+        if seen.is_lost {
+            end_leases(sides).await.context("cannot end the old side's leases: run braid migrate undo again")?;
+        }
         match lease_renewal::during(sides, revision_bump::bump_past_seen(&sides.old, seen)).await {
             // Clients have no other side to use, so it is opened even if it is full, for example.
             Err(why) if !why.is::<NoResponseError>() => say(format_args!("{why:#}: {RESTART}")),
@@ -310,4 +315,13 @@ async fn reopen(sides: &Sides, state_dir: &mut MigrationDir) -> Result<()> {
     lockout::open(&sides.old, state_dir).await?;
     claim::release_old(sides, state_dir.state()?.id).await?;
     state_dir.set_state(MoveState { needs_stop: false, stage: MigrationStage::Undone, ..state_dir.state()?.clone() })
+}
+
+/// Ends the leases that clients know, and keeps their keys for one more TTL.
+async fn end_leases(sides: &Sides) -> Result<()> {
+    lease_renewal::during(sides, leases::replace_all(sides)).await?;
+    // The TTL has to begin after the last renewal that a holder may have got.
+    lease_renewal::renew_all(&sides.old).await?;
+    say("all leases have ended, because writes may be lost; their keys stay for one more TTL");
+    Ok(())
 }
