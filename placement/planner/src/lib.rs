@@ -42,6 +42,7 @@ pub mod replaced_stores;
 pub mod risks;
 mod scatter_state;
 pub mod scheduler;
+mod scheduler_kind;
 pub mod schedulers;
 pub mod select_store;
 pub mod settings;
