@@ -72,7 +72,7 @@ pub use stores::{LOCATION_LABELS_MAX, PartialLabel, RELABEL_WAIT_MS, WEIGHT_MIN}
 pub use under_replicated::LAGS_LONG_MS;
 
 use super::preference::StorePreference;
-use super::priority::PlanPriority;
+use super::scheduler_kind::SchedulerKind;
 
 /// Most leaders that stay where administrators have put them. All are stored in one row of placement's state.
 const CHOSEN_LEADERS_MAX: usize = 4_096;
@@ -391,24 +391,24 @@ impl RegionMap {
         self.forget_used_pre_splits(is_whole);
     }
 
-    /// An operator of this priority on a region has failed. The region rests for a while, longer each time.
-    pub fn on_operator_failed(&mut self, id: RegionId, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
+    /// A scheduler's operator on a region has failed. The region rests for a while, longer each time.
+    pub fn on_operator_failed(&mut self, id: RegionId, kind: SchedulerKind, rest_ms: u64, now_ms: u64) {
         if let Some(region) = self.regions.get_mut(&id) {
-            region.backoff.fail(priority, rest_ms, now_ms);
+            region.backoff.fail(kind, rest_ms, now_ms);
         }
     }
 
     /// A region could not be split. No split is tried for a while, longer each time. Everything else continues.
-    pub fn on_split_failed(&mut self, id: RegionId, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
+    pub fn on_split_failed(&mut self, id: RegionId, kind: SchedulerKind, rest_ms: u64, now_ms: u64) {
         if let Some(region) = self.regions.get_mut(&id) {
-            region.split_backoff.fail(priority, rest_ms, now_ms);
+            region.split_backoff.fail(kind, rest_ms, now_ms);
         }
     }
 
     /// No key divides a region's present load. It is not split by load for a short while. Everything else continues.
-    pub fn on_indivisible_load(&mut self, id: RegionId, priority: PlanPriority, rest_ms: u64, now_ms: u64) {
+    pub fn on_indivisible_load(&mut self, id: RegionId, kind: SchedulerKind, rest_ms: u64, now_ms: u64) {
         if let Some(region) = self.regions.get_mut(&id) {
-            region.load_split_backoff.fail_briefly(priority, rest_ms, now_ms);
+            region.load_split_backoff.fail_briefly(kind, rest_ms, now_ms);
         }
     }
 

@@ -251,7 +251,9 @@ impl OperatorController {
             Some(OperatorAction::Done) => OperatorOutcome::Done,
             Some(OperatorAction::Failed(why)) => OperatorOutcome::Failed(why),
             Some(OperatorAction::Cancelled(why)) => {
-                map.on_operator_failed(region, operator.plan.priority, config.failed_rest_ms, now_ms);
+                if let PlanOrigin::Scheduler(kind) = operator.plan.by {
+                    map.on_operator_failed(region, kind, config.failed_rest_ms, now_ms);
+                }
                 OperatorOutcome::Cancelled(why)
             }
             None => OperatorOutcome::Failed("the region no longer exists".to_owned()),
@@ -324,15 +326,15 @@ impl OperatorController {
         {
             map.choose_leader(region, leader);
         }
-        match outcome {
-            OperatorOutcome::Done => map.on_operator_done(region),
+        match (&outcome, operator.plan.by) {
+            (OperatorOutcome::Done, _) => map.on_operator_done(region),
             // A failed request of an administrator says nothing about the plans of schedulers.
-            OperatorOutcome::Failed(_) if operator.plan.by != PlanOrigin::Admin => {
+            (OperatorOutcome::Failed(_), PlanOrigin::Scheduler(kind)) => {
                 let fail =
                     if operator.splits_next() { RegionMap::on_split_failed } else { RegionMap::on_operator_failed };
-                fail(map, region, operator.plan.priority, config.failed_rest_ms, now_ms);
+                fail(map, region, kind, config.failed_rest_ms, now_ms);
             }
-            OperatorOutcome::Failed(_) | OperatorOutcome::Cancelled(_) | OperatorOutcome::Replaced(_) => {}
+            (OperatorOutcome::Failed(_) | OperatorOutcome::Cancelled(_) | OperatorOutcome::Replaced(_), _) => {}
         }
         while self.history.len() >= config.history_max.max(1) {
             self.history.pop_front();

@@ -11,7 +11,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{Refusal, Region};
 
-use super::{OperatorOrder, OperatorOutcome, PlanPriority, Planner};
+use super::{OperatorOrder, OperatorOutcome, PlanOrigin, Planner};
 
 /// After this many rejected transfers of a region in a row, the next one counts as a failure.
 const REFUSALS_MAX: u32 = 2;
@@ -85,37 +85,41 @@ impl Planner {
             }
             (OrderResponse::TransferFailed(why), Some(operator)) => {
                 if !operator.on_rejected_transfer(&why, &self.config, now_ms) {
-                    let priority = operator.plan.priority;
-                    self.end_rejected_transfer(id, priority, why, now_ms);
+                    let by = operator.plan.by;
+                    self.end_rejected_transfer(id, by, why, now_ms);
                 }
             }
             (OrderResponse::RetryLater(why), Some(operator)) => operator.retry_later(&why, &self.config, now_ms),
-            (OrderResponse::IndivisibleLoad(why), Some(operator)) if operator.plan.priority != PlanPriority::Admin => {
-                let priority = operator.plan.priority;
-                self.end_load_split(id, priority, &why, now_ms);
+            (OrderResponse::IndivisibleLoad(why), Some(operator)) => {
+                let by = operator.plan.by;
+                self.end_load_split(id, by, why, now_ms);
             }
-            (OrderResponse::Never(why) | OrderResponse::IndivisibleLoad(why), _) => {
+            (OrderResponse::Never(why), _) => {
                 self.operators.end(id, OperatorOutcome::Failed(why), &mut self.map, &self.config, now_ms);
             }
         }
     }
 
     /// Leaders reject a target that is stopping or has just started, before any report shows that. The scheduler plans again later.
-    fn end_rejected_transfer(&mut self, id: RegionId, priority: PlanPriority, why: String, now_ms: u64) {
+    fn end_rejected_transfer(&mut self, id: RegionId, by: PlanOrigin, why: String, now_ms: u64) {
         let persists = self.map.region(id).is_some_and(|region| region.backoff.failures() >= REFUSALS_MAX);
-        if persists || priority == PlanPriority::Admin {
-            self.operators.end(id, OperatorOutcome::Failed(why), &mut self.map, &self.config, now_ms);
-        } else {
+        if !persists && let PlanOrigin::Scheduler(kind) = by {
             self.cancel(id, &why, now_ms);
-            self.map.on_operator_failed(id, priority, self.config.failed_rest_ms, now_ms);
+            self.map.on_operator_failed(id, kind, self.config.failed_rest_ms, now_ms);
+        } else {
+            self.operators.end(id, OperatorOutcome::Failed(why), &mut self.map, &self.config, now_ms);
         }
     }
 
     /// The load can change at any time, so the scheduler soon asks again. Its attempts must not displace the history of other operators.
-    fn end_load_split(&mut self, id: RegionId, priority: PlanPriority, why: &str, now_ms: u64) {
-        self.operators.forget_ended(id, &OperatorOutcome::Cancelled(why.to_owned()));
-        self.cancel(id, why, now_ms);
-        self.map.on_indivisible_load(id, priority, self.config.failed_rest_ms, now_ms);
+    fn end_load_split(&mut self, id: RegionId, by: PlanOrigin, why: String, now_ms: u64) {
+        let PlanOrigin::Scheduler(kind) = by else {
+            self.operators.end(id, OperatorOutcome::Failed(why), &mut self.map, &self.config, now_ms);
+            return;
+        };
+        self.operators.forget_ended(id, &OperatorOutcome::Cancelled(why.clone()));
+        self.cancel(id, &why, now_ms);
+        self.map.on_indivisible_load(id, kind, self.config.failed_rest_ms, now_ms);
     }
 
     /// Learns from the refusal of an order for `id`. Returns what it means for the order.

@@ -74,12 +74,12 @@ impl<'a> SchedulerPass<'a> {
 
     /// Whether this scheduler may start an operator on a region.
     pub fn is_free(&self, region: &RegionView) -> bool {
-        region.is_free(self.kind.priority(), self.now_ms)
+        region.is_free(self.kind, self.now_ms)
     }
 
     /// Why it may not; `None` if it may.
     pub fn blocked_reason(&self, region: &RegionView) -> Option<String> {
-        region.blocked_reason(self.kind.priority(), self.now_ms)
+        region.blocked_reason(self.kind, self.now_ms)
     }
 
     /// Sets the origin and reason of a plan. Fails with a reason if the plan could not start now.

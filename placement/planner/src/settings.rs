@@ -171,7 +171,7 @@ pub const TABLE: &[SettingSpec] = &[
     ),
     setting!(
         "failed-rest-seconds",
-        "backoff for a region after an operator fails; doubles with each further failure",
+        "how long a scheduler, and all less urgent ones, leave a region alone after its operator fails; doubles with each further failure",
         failed_rest_ms as seconds, 0 to TIME_MS_MAX
     ),
     setting!(

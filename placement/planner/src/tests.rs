@@ -1,5 +1,6 @@
 //! All schedulers together on simulated clusters, from many starting states, with lost orders and stores that die.
 
+mod backoff;
 mod convergence;
 mod copysets;
 mod deletes;

@@ -7,6 +7,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, Route};
 
 use super::super::priority::PlanPriority;
+use super::super::scheduler_kind::SchedulerKind;
 use super::super::step::SplitAt;
 use super::RegionMap;
 use super::backoff::RegionBackoff;
@@ -58,9 +59,9 @@ pub struct RegionView {
     pub cut: bool,
     /// Where the operator in progress moves it. Only a more urgent operator may start meanwhile.
     pub goal: Option<TargetPlacement>,
-    /// The rest after a failed operator. Until it is over, the region is left alone.
+    /// The rest after a failed operator. Until it is over, its scheduler and less urgent ones leave the region alone.
     pub backoff: RegionBackoff,
-    /// The rest after a failed split. Until it is over, no other split is tried.
+    /// The rest after a failed split. It delays only splits.
     pub split_backoff: RegionBackoff,
     /// The rest after no key has divided its load. It delays only splits by load.
     pub load_split_backoff: RegionBackoff,
@@ -259,16 +260,16 @@ impl RegionView {
         self.peers().iter().find(|peer| peer.learner && !learning.contains(&StoreId(peer.store_id)))
     }
 
-    /// Whether an operator of this priority may start on it without replacing another one.
-    pub fn is_free(&self, priority: PlanPriority, now_ms: u64) -> bool {
-        let rests = self.backoff.remaining_ms(priority, now_ms).is_some();
-        let is_held = (self.replicas_differ && priority != PlanPriority::Admin) || self.waits_for_delete(priority);
+    /// Whether this scheduler may start an operator on it without replacing another one.
+    pub fn is_free(&self, kind: SchedulerKind, now_ms: u64) -> bool {
+        let rests = self.backoff.remaining_ms(kind, now_ms).is_some();
+        let is_held = self.replicas_differ || self.waits_for_delete(kind);
         self.goal.is_none() && !rests && !is_held && self.reported.leader.is_valid() && !self.reported.joint
     }
 
-    /// Whether an operator of this priority waits for the end of a large delete, during which the region's size and load are misleading.
-    fn waits_for_delete(&self, priority: PlanPriority) -> bool {
-        self.reported.running_delete.is_some() && priority <= PlanPriority::Balance
+    /// Whether this scheduler waits for the end of a large delete, during which the region's size and load are misleading.
+    fn waits_for_delete(&self, kind: SchedulerKind) -> bool {
+        self.reported.running_delete.is_some() && kind.priority() <= PlanPriority::Balance
     }
 
     /// Why schedulers leave it alone, if its replicas differ.
@@ -278,28 +279,28 @@ impl RegionView {
         })
     }
 
-    /// Whether an operator of this priority may split it there.
-    pub fn may_be_split(&self, at: &SplitAt, priority: PlanPriority, now_ms: u64) -> bool {
-        let has_rested = |backoff: &RegionBackoff| backoff.remaining_ms(priority, now_ms).is_none();
-        self.is_free(priority, now_ms)
+    /// Whether this scheduler may split it there.
+    pub fn may_be_split(&self, at: &SplitAt, kind: SchedulerKind, now_ms: u64) -> bool {
+        let has_rested = |backoff: &RegionBackoff| backoff.remaining_ms(kind, now_ms).is_none();
+        self.is_free(kind, now_ms)
             && self.reported.running_delete.is_none()
             && has_rested(&self.split_backoff)
             && (*at != SplitAt::Load || has_rested(&self.load_split_backoff))
     }
 
-    /// Why an operator of this priority may not start on it now; `None` if it may, see [`RegionView::is_free`].
-    pub fn blocked_reason(&self, priority: PlanPriority, now_ms: u64) -> Option<String> {
+    /// Why this scheduler may not start an operator on it now; `None` if it may, see [`RegionView::is_free`].
+    pub fn blocked_reason(&self, kind: SchedulerKind, now_ms: u64) -> Option<String> {
         let id = self.id();
         if self.goal.is_some() {
             return Some(format!("an operator is in progress on {id}"));
         }
-        if let Some(why) = self.mismatch_reason().filter(|_| priority != PlanPriority::Admin) {
+        if let Some(why) = self.mismatch_reason() {
             return Some(why);
         }
-        if self.waits_for_delete(priority) {
+        if self.waits_for_delete(kind) {
             return Some(format!("{id} is applying a large delete"));
         }
-        if let Some(left) = self.backoff.remaining_ms(priority, now_ms) {
+        if let Some(left) = self.backoff.remaining_ms(kind, now_ms) {
             let (seconds, failures) = (left.div_ceil(1_000), self.backoff.failures());
             return Some(format!(
                 "{id} is backing off for {seconds} s after {failures} unsuccessful operators: see `braid admin operator list --ended`"

@@ -186,7 +186,8 @@ fn schedule_remembers_only_the_last_operators_and_lets_failed_regions_rest() {
     config.history_max = 3;
     operators.feed_ids(1_000, IDS_AT_HAND);
     for round in 1..=5 {
-        let plan = moving(&map, 1, 4, PlanPriority::Admin);
+        let by = PlanOrigin::Scheduler(SchedulerKind::Repair);
+        let plan = OperatorPlan { by, ..moving(&map, 1, 4, PlanPriority::Repair) };
         operators.start(plan, &mut map, &config, 1_000_000).unwrap();
         operators.end(
             RegionId(1),
@@ -195,11 +196,11 @@ fn schedule_remembers_only_the_last_operators_and_lets_failed_regions_rest() {
             &config,
             1_000_000,
         );
-        let rest = map.region(RegionId(1)).unwrap().backoff.remaining_ms(PlanPriority::Admin, 1_000_000);
+        let rest = map.region(RegionId(1)).unwrap().backoff.remaining_ms(SchedulerKind::Repair, 1_000_000);
         assert_eq!(rest, Some(config.failed_rest_ms << (round - 1)));
     }
     let region = map.region(RegionId(1)).unwrap();
-    assert!(!region.is_free(PlanPriority::Repair, 1_000_001));
+    assert!(!region.is_free(SchedulerKind::Repair, 1_000_001));
     let ids: Vec<u64> = operators.history().map(|ended| ended.operator.id.0).collect();
     assert_eq!(ids, [5, 4, 3]);
     assert_eq!(operators.history().next().unwrap().outcome.to_string(), "failed: the disk is full");
@@ -219,8 +220,8 @@ fn schedule_does_not_let_a_failed_balance_hold_up_a_repair() {
         1_000,
     );
     let region = map.region(RegionId(1)).unwrap();
-    assert!(!region.is_free(PlanPriority::Balance, 2_000) && region.is_free(PlanPriority::Repair, 2_000));
-    assert!(region.is_free(PlanPriority::Balance, 1_000 + config.failed_rest_ms));
+    assert!(!region.is_free(SchedulerKind::Replicas, 2_000) && region.is_free(SchedulerKind::Repair, 2_000));
+    assert!(region.is_free(SchedulerKind::Replicas, 1_000 + config.failed_rest_ms));
 }
 
 #[test]

@@ -145,7 +145,7 @@ fn who_does_not_take_over_is_asked_again_only_for_an_administrator() {
     assert_eq!(planner.tick(1_100), std::slice::from_ref(&order));
     planner.on_order_response(&order, lags(), 6_000);
     assert_eq!(last_end(&planner), "failed: the target lags");
-    assert!(known(&planner).is_free(PlanPriority::Balance, 6_000), "this does not delay any scheduler");
+    assert!(known(&planner).is_free(SchedulerKind::Leaders, 6_000), "this does not delay any scheduler");
 
     let plan = transfer(&planner).with_reason(
         PlanOrigin::Scheduler(SchedulerKind::Leaders),
@@ -154,7 +154,10 @@ fn who_does_not_take_over_is_asked_again_only_for_an_administrator() {
     );
     let order = planner.start(plan, 6_000).unwrap().1.expect("ordered");
     planner.on_order_response(&order, lags(), 6_100);
-    assert_eq!((planner.operators().active().len(), known(&planner).is_free(PlanPriority::Balance, 6_100)), (0, false));
+    assert_eq!(
+        (planner.operators().active().len(), known(&planner).is_free(SchedulerKind::Leaders, 6_100)),
+        (0, false)
+    );
     assert_eq!(last_end(&planner), "cancelled: the target lags", "its store may be restarting");
     for outcome in ["cancelled: the target lags", "failed: the target lags"] {
         let plan = transfer(&planner).with_reason(
@@ -180,6 +183,6 @@ fn an_indivisible_load_delays_no_split_by_size_and_fails_only_an_administrator()
     let why = || "sequential".to_owned();
     assert_eq!(ask(PlanOrigin::Admin, PlanPriority::Admin), Some(OperatorOutcome::Failed(why())));
     assert_eq!(ask(PlanOrigin::Scheduler(kind), kind.priority()), Some(OperatorOutcome::Cancelled(why())));
-    let allowed = [SplitAt::Size, SplitAt::Load].map(|at| known(&planner).may_be_split(&at, kind.priority(), 0));
+    let allowed = [SplitAt::Size, SplitAt::Load].map(|at| known(&planner).may_be_split(&at, kind, 0));
     assert_eq!(allowed, [true, false]);
 }

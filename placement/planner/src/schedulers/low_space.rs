@@ -122,7 +122,7 @@ fn split(targets: &SpaceTargets, regions: &[&RegionView]) -> PlanCandidate {
     let pass = &targets.pass;
     let helps = |region: &&&RegionView| {
         let piece = region.reported.bytes / PIECE_PARTS;
-        let has_failed = region.split_backoff.remaining_ms(pass.kind.priority(), pass.now_ms).is_some();
+        let has_failed = region.split_backoff.remaining_ms(pass.kind, pass.now_ms).is_some();
         piece >= REGION_BYTES_MIN && !has_failed && targets.taking(region, piece).next().is_some()
     };
     let region = regions.iter().filter(helps).min_by_key(|region| region.reported.bytes)?;

@@ -129,7 +129,7 @@ fn has_stray_learner(pass: &SchedulerPass, region: &RegionView) -> bool {
 
 /// Whether it can be repaired now: it is not resting after a failure, and its voters are not being changed.
 fn is_ready(pass: &SchedulerPass, region: &RegionView) -> bool {
-    let rests = region.goal.is_none() && region.backoff.remaining_ms(pass.kind.priority(), pass.now_ms).is_some();
+    let rests = region.goal.is_none() && region.backoff.remaining_ms(pass.kind, pass.now_ms).is_some();
     !rests && !region.reported.joint
 }
 
@@ -274,7 +274,7 @@ pub(crate) fn is_voter_removal_due(
 ) -> bool {
     let (map, config) = (pass.map, pass.config);
     let copies = operator.is_some_and(|operator| operator.plan.receivers().next().is_some());
-    if copies || region.backoff.remaining_ms(pass.kind.priority(), pass.now_ms).is_some() {
+    if copies || region.backoff.remaining_ms(pass.kind, pass.now_ms).is_some() {
         return false;
     }
     let store_of = |peer: &Peer| StoreId(peer.store_id);

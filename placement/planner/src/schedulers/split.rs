@@ -88,7 +88,5 @@ fn is_splittable(pass: &SchedulerPass, region: &RegionView, at: &SplitAt) -> boo
     let settling = pass.config.load_settle_ms;
     let rest = if *at == SplitAt::Load { settling * LOAD_SPLIT_REST } else { settling };
     let rested = pass.now_ms.saturating_sub(region.range_since_ms) >= rest;
-    rested
-        && region.may_be_split(at, pass.kind.priority(), pass.now_ms)
-        && region.healthy_voters(pass.map) >= region.quorum()
+    rested && region.may_be_split(at, pass.kind, pass.now_ms) && region.healthy_voters(pass.map) >= region.quorum()
 }

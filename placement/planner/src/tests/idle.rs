@@ -6,9 +6,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 
 use super::sim::{Sim, config, labels};
 use crate::select_store;
-use crate::{
-    OperatorPlan, PlanPriority, PlannerConfig, ReportedLoad, SchedulerKind, SchedulerProposal, StoreAvailability,
-};
+use crate::{OperatorPlan, PlannerConfig, ReportedLoad, SchedulerKind, SchedulerProposal, StoreAvailability};
 
 const MIB: u64 = 1 << 20;
 
@@ -100,7 +98,7 @@ fn schedule_says_what_passes_that_keeps_regions_where_they_are() {
     let mut sim = lopsided(2, 4, 10);
     let now_ms = sim.now_ms;
     for id in 1..=4 {
-        sim.planner.map_mut().on_operator_failed(RegionId(id), PlanPriority::Balance, 7_000, now_ms);
+        sim.planner.map_mut().on_operator_failed(RegionId(id), SchedulerKind::Replicas, 7_000, now_ms);
     }
     waits(&proposal(&sim, SchedulerKind::Replicas), "is backing off for 7 s after 1 unsuccessful operators");
     sim.now_ms += 7_000;
@@ -190,7 +188,7 @@ fn schedule_says_for_which_silent_stores_and_resting_regions_repair_and_drains_w
     assert!(!proposal(&sim, SchedulerKind::Repair).plans.is_empty());
     let now_ms = sim.now_ms;
     for id in 1..=3 {
-        sim.planner.map_mut().on_operator_failed(RegionId(id), PlanPriority::Repair, 9_000, now_ms);
+        sim.planner.map_mut().on_operator_failed(RegionId(id), SchedulerKind::Repair, 9_000, now_ms);
     }
     waits(&proposal(&sim, SchedulerKind::Repair), "3 regions are waiting, the first: r1 is backing off for 9 s");
     sim.planner.map_mut().store_mut(StoreId(2)).state = StoreAvailability::Up;

@@ -72,7 +72,7 @@ fn first<'a>(
     let least = ((shares * share) as u64).max(pass.config.hot_ops_min / 4);
     let splittable = regions.filter(|(region, _)| {
         region.steady_load().ops > least
-            && region.may_be_split(&SplitAt::Load, pass.kind.priority(), pass.now_ms)
+            && region.may_be_split(&SplitAt::Load, pass.kind, pass.now_ms)
             && region.healthy_voters(map) == region.peers().len()
     });
     first_ready(splittable.map(|(region, store)| {

@@ -5,7 +5,7 @@ use braid_proto::pb::{Peer, Region, RegionEpoch};
 use bytes::Bytes;
 
 use super::*;
-use crate::{OperatorStep, PlanPriority, Planner, PlannerConfig, ReportedRegion, SchedulerKind};
+use crate::{OperatorStep, Planner, PlannerConfig, ReportedRegion, SchedulerKind};
 
 const WELL: StorePace = StorePace {
     sync_ms: 2,
@@ -290,7 +290,7 @@ fn leaders_leave_a_slow_store_within_seconds_and_come_back_once() {
 fn the_scheduler_says_that_a_slow_store_still_leads_regions_that_rest() {
     let mut cluster = Cluster::new();
     for id in [3, 4] {
-        cluster.planner.map_mut().on_operator_failed(RegionId(id), PlanPriority::Wanted, 60_000, cluster.now_ms);
+        cluster.planner.map_mut().on_operator_failed(RegionId(id), SchedulerKind::Slow, 60_000, cluster.now_ms);
     }
     cluster.run(5, 200);
     let proposal = cluster.planner.propose(SchedulerKind::Slow, cluster.now_ms);
