@@ -115,7 +115,7 @@ fn plan_for(
         }
         Wanted::MovePeer(wanted) => move_peer(context, leader_cache, &wanted),
         Wanted::Merge(MergeInto { region_id, target_id }) => {
-            merge(leader_cache, RegionId(region_id), RegionId(target_id))
+            merge(context, leader_cache, RegionId(region_id), RegionId(target_id))
         }
     }
 }
@@ -281,7 +281,12 @@ fn drop_peer(leader_cache: &LeaderCache, id: RegionId, store: StoreId) -> Result
     OperatorPlan::towards(region, &staying, None).ok_or_else(|| format!("there is nothing to change in {id}"))
 }
 
-fn merge(leader_cache: &LeaderCache, id: RegionId, target: RegionId) -> Result<OperatorPlan, AdminFailure> {
+fn merge(
+    context: &PlacementContext,
+    leader_cache: &LeaderCache,
+    id: RegionId,
+    target: RegionId,
+) -> Result<OperatorPlan, AdminFailure> {
     let (source, into) = (region(leader_cache, id)?, region(leader_cache, target)?);
     let (one, other) = (&source.reported.region, &into.reported.region);
     let adjoin = |left: &Region, right: &Region| !left.end.is_empty() && left.end == right.start;
@@ -300,7 +305,13 @@ fn merge(leader_cache: &LeaderCache, id: RegionId, target: RegionId) -> Result<O
             ailment.unwrap_or_else(|| format!("{} has no leader, or a membership change is in progress", region.id()));
         return Err(format!("{id} cannot be merged into {target} in their current state: {ailment}"));
     }
-    Ok(OperatorPlan::merge(source, into))
+    let plan = OperatorPlan::merge(source, into);
+    for store in plan.receivers() {
+        check_accepts_peer(context, leader_cache, source, store).map_err(|why| {
+            format!("{id} cannot be merged into {target}, because it would first have to move to the stores of {target}: {why}")
+        })?;
+    }
+    Ok(plan)
 }
 
 /// Requests that regions be scattered: the listed ones, or those that have keys in a range.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use braid_control::pb::MergeInto;
+
 use super::super::scheduling::lively;
 use super::*;
 use crate::service::admin::health::replaced_stores::findings;
@@ -160,6 +162,39 @@ async fn a_removed_store_that_comes_back_serves_until_its_replicas_are_elsewhere
     assert!(world.group.stores.regions().iter().all(|region| region.peer_on(StoreId(old)).is_none()));
     let refused = world.until_refused(old).await;
     assert!(refused.contains("can never rejoin, because no region depends on its data"), "{refused}");
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn merge_moves_no_replica_to_a_drained_or_removed_store() {
+    let mut world = World::start(1, 4, paused).await;
+    world.until_ready().await;
+    let (old, spare) = (world.ids[0], world.ids[3]);
+    let [left, right] = [0, 1].map(|at| world.group.stores.regions()[at].id);
+    let away = Wanted::MovePeer(MovePeer { region_id: left, from_store: old, to_store: spare });
+    let operator = world.plan(away).await.expect("begun");
+    assert_eq!(world.until_ended(operator.id).await.state, "done");
+    let merge = async |world: &World, region_id: u64, target_id: u64| {
+        world.beat_all().await;
+        world.plan(Wanted::Merge(MergeInto { region_id, target_id })).await
+    };
+
+    assert_eq!(world.drain(old, true).await, "");
+    let why = merge(&world, left, right).await.expect_err("its store is being drained");
+    assert!(why.ends_with(&format!("(s{old}) is being drained")), "{why}");
+
+    world.group.stores.take_down(old);
+    silence().await;
+    world.beat_all().await;
+    assert_eq!(world.remove(old, false).await, "");
+    comes_back(&world, old, "n1").await;
+    let why = merge(&world, left, right).await.expect_err("its store is removed");
+    assert!(why.contains(&format!("s{old} has been removed")), "{why}");
+
+    // A merge in the other direction takes a replica off the removed store.
+    let operator = merge(&world, right, left).await.expect("begun");
+    assert_eq!(world.until_ended(operator.id).await.state, "done");
+    assert_eq!(world.group.stores.held(old), 10);
     world.group.stop_all().await;
 }
 
