@@ -24,6 +24,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::{RestoredChange, RestoredTxn};
+use braid_proxy::control_calls::ControlCalls as _;
 use etcd_client::{Client, Error, Txn, TxnOp, WatchOptions};
 use tokio::time::Instant;
 use tonic::transport::Channel;
