@@ -238,7 +238,8 @@ class Scenario:
         before = {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in directory.rglob("*")}
         self.start(cluster, name, self.released)
         require(cluster.processes[name].wait(WAIT_SECONDS) != 0, f"{self.released.version} has accepted {directory}")
-        require("is closed to braid" in cluster.log(name).read_text().splitlines()[-1], f"{self.released.version} has exited for another reason")
+        advice = f"start it with braid {self.new.version.rpartition('.')[0]}"
+        require(advice in cluster.log(name).read_text().splitlines()[-1], f"{self.released.version} has exited for another reason")
         after = {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in directory.rglob("*")}
         require(after == before, f"{self.released.version} has changed {[path for path in before | after if before.get(path) != after.get(path)]}")
         self.start(cluster, name, self.new)
