@@ -310,12 +310,13 @@ impl RecoveryScenario {
         if leaders.len() > 1 {
             self.violated("two leaders", format!("{leaders:?} each lead a placement of their own"));
         }
-        let has_stores = self.stores > 0 || self.running.borrow().len() as u64 == self.servers;
-        if has_stores && !is_closed {
-            self.serves().await?;
-            self.check_leases_after_loss(old_lease).await?;
+        let has_stores = || self.stores > 0 || self.running.borrow().len() as u64 == self.servers;
+        if !has_stores() || is_closed {
+            return Ok(());
         }
-        Ok(())
+        self.serves().await?;
+        // Servers that cannot rejoin placement may exit meanwhile, and take their stores with them.
+        self.check_leases_after_loss(old_lease).await.or_else(|why| if has_stores() { Err(why) } else { Ok(()) })
     }
 
     /// Puts a new key at one proxy, and reads the last one at another.
