@@ -317,11 +317,13 @@ def record_separate(program: Program, directory: Path, name: str, previous: Prog
         eventually("every region to serve", lambda: cluster.etcdctl(*ALL_KEYS))
         checks = configure(cluster)
         write_keys(cluster, "two", lease)
-        checks += [etcdctl_check(cluster, ("kvs", "count"), *ALL_KEYS), etcdctl_check(cluster, ("granted-ttl",), "lease", "timetolive", lease)]
-        checks += user_checks(cluster)
         if program.has("admin quota"):
             cluster.run("braid", "backup", "create", *cluster.user, f"--next-within={HOLD_TTL}", f"{name}-backups")
+            cluster.run("etcdctl", *cluster.user, "compaction", str(write_keys(cluster, "three", lease)))
+            eventually("the hold", lambda: cluster.finding("history_held"))
             checks.append(admin_check(cluster, {"notices": [{"kind": "history_held"}]}, "health"))
+        checks += [etcdctl_check(cluster, ("kvs", "count"), *ALL_KEYS), etcdctl_check(cluster, ("granted-ttl",), "lease", "timetolive", lease)]
+        checks += user_checks(cluster)
         # The rise waits for the store, which cannot replace its identity while a directory has the temporary name.
         obstacle = directory / name / "s4/identity.toml.tmp"
         if name == "rising":
