@@ -2,3 +2,4 @@
 
 mod commands;
 pub(crate) mod fixtures;
+mod killed_starts;

@@ -35,7 +35,7 @@ const FIXTURES: [(&str, &str); 3] = [
     ("upgrading.json", "upgrading.tar.xz"),
 ];
 /// Log lines of the first start of a cluster that has skipped a release, in order.
-const START_STEPS: [&str; 3] =
+pub const START_STEPS: [&str; 3] =
     ["wrote the identity of the data directory", "placement member opened", "raising the cluster version"];
 
 macro_rules! fixtures {
@@ -80,16 +80,8 @@ fn a_cluster_that_skips_a_release_keeps_everything_if_it_is_killed_after_each_st
     check_killed_starts("0.6.0", "separate", &[&START_STEPS]);
 }
 
-#[test]
-fn any_old_cluster_keeps_everything_if_it_is_killed_once_during_its_start() {
-    let steps: Vec<&[&str]> = START_STEPS.chunks(1).collect();
-    for (version, name) in [("0.2.0", "separate"), ("0.6.0", "separate"), ("0.7.0", "held"), ("0.7.0", "rising")] {
-        check_killed_starts(version, name, &steps);
-    }
-}
-
 /// For each of the `runs`, opens the cluster anew, kills and restarts all its processes at each step of that run, and checks it.
-fn check_killed_starts(version: &str, name: &str, runs: &[&[&str]]) {
+pub fn check_killed_starts(version: &str, name: &str, runs: &[&[&str]]) {
     let _addresses = lock_addresses(version, name);
     for steps in runs {
         let mut cluster = open(version, name);
