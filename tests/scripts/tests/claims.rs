@@ -1,8 +1,8 @@
 //! The table of claims in `docs/testing.md` names the tests that `make test` runs, and every test that it or `.config/nextest.toml` names
 //! exists.
 //!
-//! The table's second column has the process tests, which must be exactly those that the default filter allows. `module::*` there stands
-//! for `test(/^module::/)`. Its third column has tests of the simulation, which the filter must not exclude.
+//! The table's second column has the process tests, which must be exactly those that the default filter allows. `PREFIX*` there stands
+//! for `test(/^PREFIX/)`. Its third column has tests of the simulation, which the filter must not exclude.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -42,8 +42,10 @@ fn every_test_that_the_configuration_names_exists() {
 #[test]
 fn a_missing_function_or_module_is_noticed() {
     assert!(exists("tests/scripts/tests", "claims::a_missing_function_or_module_is_noticed"));
-    assert!(exists("tests/scripts/tests", "claims::*"));
-    for test in ["claims::a_missing_function", "manual::a_missing_function_or_module_is_noticed", "gone::*"] {
+    assert!(exists("tests/scripts/tests", "claims::a_missing_*"));
+    for test in
+        ["claims::a_missing_function", "manual::a_missing_function_or_module_is_noticed", "gone::*", "claims::gone_*"]
+    {
         assert!(!exists("tests/scripts/tests", test), "{test}");
     }
 }
@@ -67,23 +69,26 @@ fn filter_list(opening: &str) -> BTreeSet<String> {
     let (_, list) = CONFIG.split_once(&format!("{opening}\n")).expect("the filter has the list");
     let terms = list.lines().take_while(|line| line.starts_with(' ')).map(|line| line.trim_start_matches([' ', '|']));
     let name = |term: &str| {
-        let module = term.strip_prefix("test(/^").and_then(|rest| rest.strip_suffix("/)"));
+        let prefix = term.strip_prefix("test(/^").and_then(|rest| rest.strip_suffix("/)"));
         let test = term.strip_prefix("test(=").and_then(|rest| rest.strip_suffix(')'));
-        module.map_or_else(|| test.unwrap_or(term).to_owned(), |module| format!("{module}*"))
+        prefix.map_or_else(|| test.unwrap_or(term).to_owned(), |prefix| format!("{prefix}*"))
     };
     terms.map(name).collect()
 }
 
-/// Whether the test program in `dir` has `module::function`, or the module of `module::*`.
+/// Whether the test program in `dir` has `module::function`. A `*` at the end stands for any rest of the name.
 fn exists(dir: &str, test: &str) -> bool {
     let Some((module, function)) = test.rsplit_once("::") else { return false };
     let file = root().join(dir).join(module.replace("::", "/")).with_extension("rs");
-    fs::read_to_string(file).is_ok_and(|text| function == "*" || defines(&text, function))
+    fs::read_to_string(file).is_ok_and(|text| defines(&text, function))
 }
 
 /// Whether `text` has this function, or a line `function: ...` of a macro that makes it.
 fn defines(text: &str, function: &str) -> bool {
-    text.contains(&format!("fn {function}(")) || text.contains(&format!("    {function}: "))
+    match function.strip_suffix('*') {
+        Some(prefix) => text.contains(&format!("fn {prefix}")) || text.contains(&format!("\n    {prefix}")),
+        None => text.contains(&format!("fn {function}(")) || text.contains(&format!("\n    {function}: ")),
+    }
 }
 
 /// The texts of all Rust files below `dir`.
