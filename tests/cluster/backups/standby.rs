@@ -266,12 +266,14 @@ fn standby_with_other_keys_is_refused_once_and_opens_if_the_user_accepts_them() 
             sites.reports("warning: the keys have the hash", "-3-full");
         }
         sites.follow.kill().expect("it can be killed");
-        let (done, output) = sites.restore(&["--offline"]);
+        let (done, output) = sites.restore(&["--offline", "--bump-revision", "5000"]);
         assert!(!done && output.contains(refusal) && output.contains("--accept-wrong-keys"), "{output}");
         assert_eq!(output.matches("promoting the standby").count(), attempts, "{output}");
 
         let output = sites.promote(&["--offline", "--accept-wrong-keys", "--bump-revision", "5000"]);
-        assert!(output.contains("may be missing or outdated") && output.contains("the cluster's is 5003,"), "{output}");
+        // An attempt that has counted the keys has used up a revision.
+        let revision = format!("the cluster's is {},", 5_003 + attempts);
+        assert!(output.contains("may be missing or outdated") && output.contains(&revision), "{output}");
         assert_eq!((new.get(key), new.get("b")), (texts(&[key, "own"]), texts(&["b", "1"])));
     }
 }
