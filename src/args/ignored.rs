@@ -28,7 +28,6 @@ const RULES: &[(&str, IgnoreCondition, &str)] = &[
     ("backup list", Always, CONNECTION),
     ("backup prune", Always, CONNECTION),
     ("backup verify", Always, CONNECTION),
-    ("migrate cut-over", Always, "no-root-certificate"),
     ("migrate", Without("--from-cert"), "no-root-certificate"),
     ("migrate", With("--old-side-is-gone"), "at-most"),
     ("migrate", With("--new-side-is-gone"), "at-most"),
