@@ -12,6 +12,7 @@ use braid_control::pb::{
     ChangeUsersRequest, ChangeUsersResponse, FollowUsersRequest, FollowUsersResponse, ReadUsersRequest,
     ReadUsersResponse,
 };
+use braid_proto::cluster_version::Release;
 use braid_proto::pb::placement_server::{Placement, PlacementServer};
 use tokio::net::TcpListener;
 use tonic::Request;
@@ -78,7 +79,9 @@ impl Member {
             tokio::time::sleep(self.takes).await;
         }
         match (self.script)() {
-            Some(answer) => answer.map(Some),
+            Some(answer) => {
+                answer.map(|header| Some(PlacementHeader { release: Release::CURRENT.to_wire(), ..header }))
+            }
             None => std::future::pending().await,
         }
     }
