@@ -26,7 +26,7 @@ use super::tokens::Claims;
 /// etcd's default for `ttl`.
 pub const TTL: Duration = Duration::from_secs(300);
 /// The claim that names the cluster which has signed a token.
-const CLUSTER_CLAIM: &str = "braid_cluster";
+const CLUSTER_CLAIM: &str = "braid-cluster";
 /// The supported methods, for error messages.
 const METHODS: &str = "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";
 
