@@ -162,3 +162,22 @@ fn import_is_refused_during_an_unfinished_restore() {
         command_outcome(&mut command(&["restore", file, "--endpoints", url, "--prefix=a", "--bump-revision=9"]));
     assert!(!done && output.contains("cannot raise the cluster's revision"), "{output}");
 }
+
+#[test]
+fn a_key_is_restored_to_a_lease_that_a_full_restore_has_ended() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let file = dir.path().join("old.db").display().to_string();
+    let (old, new) = (TestCluster::dev(&[]), TestCluster::dev(&[]));
+    let server = Etcdctl::of(&old);
+    let lease = server.lines(&["lease", "grant", "3600"])[0].split(' ').nth(1).expect("its id").to_owned();
+    for key in ["/a/deleted", "/a/kept"] {
+        server.lines(&["put", key, "v", "--lease", &lease]);
+    }
+    server.lines(&["snapshot", "save", &file]);
+    let restore =
+        |flags: &[&str]| command_outcome(command(&["restore", &file, "--endpoints", &new.endpoints[0]]).args(flags));
+    assert!(restore(&[]).0);
+    Etcdctl::of(&new).lines(&["del", "/a/deleted"]);
+    let (done, output) = restore(&["--prefix", "/a/", "--with-leases"]);
+    assert!(done && output.contains("1 key restored"), "{output}");
+}

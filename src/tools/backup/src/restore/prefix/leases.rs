@@ -12,6 +12,7 @@ use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::text::counted;
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -121,21 +122,28 @@ impl<'c> ImportedLeases<'c> {
         for leases in leases.chunks(RENEWALS_PER_STREAM) {
             let begun = Instant::now();
             let requests: Vec<_> = leases.iter().map(|lease| LeaseKeepAliveRequest { id: lease.id }).collect();
-            let expired = self.client.call_with_retry(async |session| {
+            let unrenewed = self.client.call_with_retry(async |session| {
                 let request = session.request(stream::iter(requests.clone()).chain(stream::pending()));
                 let mut lessor = LeaseClient::new(session.channel.clone());
                 let mut responses = lessor.lease_keep_alive(request).await?.into_inner();
+                let mut unrenewed = Vec::new();
                 for _ in 0..requests.len() {
                     let response = timeout(RENEWAL_TIMEOUT, responses.message()).await.unwrap_or(Ok(None))?;
                     let response = response.ok_or_else(|| Status::unavailable("a lease renewal got no response"))?;
                     if response.ttl <= 0 {
-                        return Ok(Some(response.id));
+                        unrenewed.push(response.id);
                     }
                 }
-                Ok(None)
+                Ok(unrenewed)
             });
-            if let Some(id) = expired.await? {
-                bail!("the lease {id:016x} has expired, and its keys with it");
+            // A lease from before a loss of writes cannot be renewed, but keeps its keys for one more TTL.
+            let found = stream::iter(unrenewed.await?)
+                .map(|id| look_up_lease(self.client, id, false).map_ok(move |lease| (id, lease)));
+            let mut found = found.buffer_unordered(AT_ONCE);
+            while let Some((id, lease)) = found.try_next().await? {
+                if lease.is_none() {
+                    bail!("the lease {id:016x} has expired, and its keys with it");
+                }
             }
             for lease in leases {
                 lease.due.set(Some(begun + Duration::from_secs(lease.ttl.unsigned_abs()) / 3));
