@@ -298,7 +298,10 @@ fn choose(held: Option<&Guard>, offered: &[&Guard], is_complete: bool) -> Option
         return Some(union_of_crls(held, &[flagged, saved].concat(), is_complete));
     }
     let mut chosen = first.clone();
-    for guard in flagged.into_iter().filter(|guard| guard.kind() == GuardKind::PeerNames) {
+    // A member does not add its own host name to its list, so a missing member may be the only one that lists a running peer.
+    let held_hosts = held.filter(|_| !is_complete && !first.hosts.is_empty());
+    let held_hosts = held_hosts.map(|held| Guard { kind: held.kind, hosts: held.hosts.clone(), ..Guard::default() });
+    for guard in flagged.into_iter().chain(&held_hosts).filter(|guard| guard.kind() == GuardKind::PeerNames) {
         for (all, more) in [(&mut chosen.common_names, &guard.common_names), (&mut chosen.hosts, &guard.hosts)] {
             let new: Vec<_> = more.iter().filter(|name| !all.contains(name)).cloned().collect();
             all.extend(new);
@@ -373,6 +376,15 @@ mod tests {
         for (one, other, expect) in [("a,b", "b,c", "a,b,c"), ("*", "a", "a"), ("a", "*", "a"), ("*", "*", "*")] {
             assert_eq!(choose(None, &[&flag(one), &flag(other)], false), Some(followed(expect)));
         }
+    }
+
+    #[test]
+    fn a_host_name_stays_while_the_member_that_lists_it_is_missing() {
+        let hosts = |names: &str| Guard { hosts: names.split(',').map(str::to_owned).collect(), ..Guard::default() };
+        let (of_m1, of_m2) = (hosts("m2,m3"), hosts("m1,m3"));
+        let held = choose(None, &[&of_m1, &of_m2], true).unwrap();
+        assert_eq!(choose(Some(&held), &[&of_m1], false).unwrap().hosts, ["m2", "m3", "m1"]);
+        assert_eq!(choose(Some(&held), &[&of_m1], true).unwrap().hosts, ["m2", "m3"]);
     }
 
     #[test]
