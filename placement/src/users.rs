@@ -220,7 +220,7 @@ pub async fn renew_keys(context: &PlacementContext, term: Term) {
     }
 }
 
-fn random_key() -> TokenKey {
+pub(crate) fn random_key() -> TokenKey {
     let secret: Vec<u8> = (0..SECRET_BYTES / 8).flat_map(|_| world::random_u64().to_be_bytes()).collect();
     TokenKey { id: 0, secret: secret.into(), since_ms: world::unix_ms() }
 }

@@ -404,11 +404,15 @@ fn compensation_ops(state: &PlacementState, epoch: u64, unix_ms: u64) -> Vec<Op>
     // The lost entries may have revoked tokens, and have assigned auth revisions that tokens carry.
     let change = Some(AuthChange::VoidTokens(loss::next_auth_revision(state.users().revision(), unix_ms)));
     let void = Op::ChangeUsers(UserChange { change });
+    // This may be a rehearsal on a copy, whose original must not accept the tokens that are signed from now on.
+    let key = state.users().token_keys().last().map(|_| AuthChange::TokenKey(crate::users::random_key()));
+    let rotate = key.map(|key| Op::ChangeUsers(UserChange { change: Some(key) }));
     [Op::OpenWindow(open), Op::AllocateIds(skip)]
         .into_iter()
         .chain(compact)
         .chain(end_leases)
         .chain([void])
+        .chain(rotate)
         .chain(hold)
         .collect()
 }
@@ -453,6 +457,14 @@ mod tests {
         assert!(state.window().follows_a_loss() && state.generation() > Generation::FIRST);
         // The store may have had peers when it lost its directory.
         assert_eq!(state.apply(admit).0, PlacementApplyResult::Store(StoreId(2 + IDS_MAX)));
+    }
+
+    #[test]
+    fn a_recovered_copy_signs_tokens_with_a_key_that_its_original_lacks() {
+        let (mut state, original) = (PlacementState::default(), crate::users::random_key());
+        state.apply(Op::ChangeUsers(UserChange { change: Some(AuthChange::TokenKey(original.clone())) }));
+        compensation_ops(&state, RECOVERY_JUMP, 0).into_iter().for_each(|op| _ = state.apply(op));
+        assert_ne!(state.users().token_keys().last().expect("it has a key").secret, original.secret);
     }
 
     #[test]

@@ -11,7 +11,6 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use braid_proto::cluster_version::{ClusterVersion, Gate};
-use braid_proto::id::ClusterId;
 use braid_tls::pem::{self, PrivateKeyDer};
 use der::asn1::{AnyRef, BitStringRef};
 use der::{Decode as _, SliceReader, TagNumber, Tagged as _};
@@ -100,14 +99,14 @@ impl Jwt {
         name: &str,
         revision: u64,
         now_ms: u64,
-        cluster: ClusterId,
+        cluster: &str,
         version: ClusterVersion,
     ) -> Result<String, Status> {
         let verify_only = || Status::unknown("auth: token signing attempted with verify-only key");
         let private = self.private.as_ref().ok_or_else(verify_only)?;
         let header = json!({ "alg": self.name, "typ": "JWT" });
         let exp = now_ms / 1_000 + self.ttl.as_secs();
-        let claims = json!({ "username": name, "revision": revision, "exp": exp, CLUSTER_CLAIM: cluster.to_string() });
+        let claims = json!({ "username": name, "revision": revision, "exp": exp, CLUSTER_CLAIM: cluster });
         let part = |value: Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let text = format!("{}.{}", part(header), part(claims));
         let signed = if version.allows(Gate::Since0_8) { bound_to(cluster, &text) } else { text.clone() };
@@ -117,7 +116,7 @@ impl Jwt {
     }
 
     /// The claims of a token, if its signature is valid, and no other cluster than `cluster` has signed it.
-    pub fn read(&self, token: &str, now_ms: u64, cluster: ClusterId) -> Option<Claims> {
+    pub fn read(&self, token: &str, now_ms: u64, cluster: &str) -> Option<Claims> {
         let (text, signature) = token.rsplit_once('.')?;
         let (header, claims) = text.split_once('.')?;
         let part = |text: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(text).ok()?).ok();
@@ -127,7 +126,7 @@ impl Jwt {
             return None;
         }
         let claims = part(claims)?;
-        if claims.get(CLUSTER_CLAIM).is_some_and(|signer| *signer != cluster.to_string()) {
+        if claims.get(CLUSTER_CLAIM).is_some_and(|signer| signer != cluster) {
             return None;
         }
         let milliseconds = |name: &str, absent: u64| match &claims[name] {
@@ -180,7 +179,7 @@ impl JwtSigningKey {
 }
 
 /// What `cluster` signs for a token whose first two parts are `text`.
-fn bound_to(cluster: ClusterId, text: &str) -> String {
+fn bound_to(cluster: &str, text: &str) -> String {
     format!("{text}.{cluster}")
 }
 

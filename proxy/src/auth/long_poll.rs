@@ -36,7 +36,7 @@ impl Auth {
     pub async fn follow(self: Arc<Self>, placement: Arc<PlacementClient>, cluster_id: ClusterId, member_id: u64) {
         let who =
             FollowUsersRequest { cluster_id: cluster_id.0, member_id, life: world::random_u64(), ..Default::default() };
-        self.tokens.set_cluster(cluster_id);
+        self.tokens.set_cluster(cluster_id, placement.generations().clone());
         self.placement.get_or_init(|| Arc::clone(&placement));
         let mut generation = placement.generations().newest();
         let mut backoff = BACKOFF;

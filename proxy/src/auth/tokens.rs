@@ -16,6 +16,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use braid_auth::AuthStore;
+use braid_common::generation::GenerationTracker;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::ClusterId;
@@ -80,7 +81,7 @@ pub struct TokenProvider {
     kind: TokenKind,
     ttl: Duration,
     /// The cluster of this proxy. Set before placement's first response.
-    cluster: OnceLock<ClusterId>,
+    cluster: OnceLock<(ClusterId, GenerationTracker)>,
     /// Keyed by the whole token.
     seen: RwLock<HashMap<Box<str>, CachedToken, BuildHasherDefault<FxHasher>>>,
 }
@@ -90,12 +91,13 @@ impl TokenProvider {
         Self { kind: config.tokens.clone(), ttl: config.token_ttl, cluster: OnceLock::new(), seen: RwLock::default() }
     }
 
-    pub(super) fn set_cluster(&self, cluster: ClusterId) {
-        self.cluster.get_or_init(|| cluster);
+    pub(super) fn set_cluster(&self, cluster: ClusterId, generations: GenerationTracker) {
+        self.cluster.get_or_init(|| (cluster, generations));
     }
 
-    fn cluster(&self) -> ClusterId {
-        self.cluster.get().copied().unwrap_or(ClusterId::INVALID)
+    /// The cluster's name in JWTs. A copy of the data directories has the same id, but gets another generation when it is recovered.
+    fn cluster(&self) -> String {
+        self.cluster.get().map_or_else(String::new, |(id, generations)| format!("{id}/{}", generations.newest().0))
     }
 
     /// Creates a token for `name`, whose password was checked at `revision`.
@@ -111,7 +113,7 @@ impl TokenProvider {
     ) -> Result<String, Status> {
         match &self.kind {
             TokenKind::Simple => sign("", name, revision, world::unix_ms(), auth_store),
-            TokenKind::Jwt(jwt) => jwt.sign(name, revision, world::unix_ms(), self.cluster(), version),
+            TokenKind::Jwt(jwt) => jwt.sign(name, revision, world::unix_ms(), &self.cluster(), version),
         }
     }
 
@@ -169,7 +171,7 @@ impl TokenProvider {
     fn read(&self, token: &str, auth_store: &AuthStore) -> Result<Claims, IdentifyError> {
         match &self.kind {
             TokenKind::Simple => read("", token, self.ttl_ms(), auth_store),
-            TokenKind::Jwt(jwt) => jwt.read(token, world::unix_ms(), self.cluster()).ok_or(IdentifyError::Invalid),
+            TokenKind::Jwt(jwt) => jwt.read(token, world::unix_ms(), &self.cluster()).ok_or(IdentifyError::Invalid),
         }
     }
 
@@ -224,11 +226,13 @@ fn read(prefix: &str, token: &str, ttl_ms: u64, auth_store: &AuthStore) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use braid_common::generation::Generation;
     use braid_control::pb::TokenKey;
     use braid_control::pb::user_change::Change;
     use braid_proto::etcd::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest};
 
     use super::*;
+    use crate::auth::jwt::Jwt;
 
     fn key(secret: &str) -> Change {
         Change::TokenKey(TokenKey { id: 0, secret: secret.to_owned().into(), since_ms: 1 })
@@ -293,6 +297,26 @@ mod tests {
         let change = AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() };
         auth_store.apply(Change::ChangePassword(change)).expect("done");
         assert_eq!(tokens().check_limited(&token, &auth_store), Err(IdentifyError::Invalid));
+    }
+
+    #[test]
+    fn a_jwt_of_a_restored_or_recovered_copy_is_invalid_at_the_original() {
+        let [original, restored, recovered] = [(1, 0), (2, 0), (1, 7)].map(|(cluster, generation)| {
+            let jwt = Jwt::new("HS256", None, Some(b"a secret"), Duration::from_secs(60)).expect("a secret");
+            let tokens =
+                TokenProvider::new(&AuthConfig { tokens: TokenKind::Jwt(jwt.into()), ..AuthConfig::default() });
+            let generations = GenerationTracker::default();
+            generations.observe(Generation(generation));
+            tokens.set_cluster(ClusterId(cluster), generations);
+            tokens
+        });
+        let auth_store = book();
+        for (signer, is_valid) in [(&original, true), (&restored, false), (&recovered, false)] {
+            let token =
+                signer.issue("ann", auth_store.revision(), &auth_store, ClusterVersion::CURRENT).expect("signed");
+            assert!(signer.check(&token, &auth_store).is_ok());
+            assert_eq!(original.check(&token, &auth_store).is_ok(), is_valid);
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use braid_tls::CertificateAuthority;
 use super::*;
 
 const NOW: u64 = 1_000_000;
-const CLUSTER: ClusterId = ClusterId(5);
+const CLUSTER: &str = "5/0";
 const MINUTE: Duration = Duration::from_secs(60);
 const RSA: &[u8] = include_bytes!("for_tests_only.pem");
 
@@ -60,7 +60,7 @@ fn a_token_is_valid_only_at_the_cluster_that_signed_it() {
         [(ClusterVersion::CURRENT, false), (ClusterVersion(Release::PREVIOUS), true)]
     {
         let token = jwt.sign("ann", 7, NOW, CLUSTER, version).expect("signed");
-        assert_eq!([CLUSTER, ClusterId(6)].map(|cluster| jwt.read(&token, NOW, cluster)), [claims("ann"), None]);
+        assert_eq!([CLUSTER, "6/0"].map(|cluster| jwt.read(&token, NOW, cluster)), [claims("ann"), None]);
         let (text, signature) = token.rsplit_once('.').expect("three parts");
         let signature = URL_SAFE_NO_PAD.decode(signature).expect("base64");
         assert_eq!(jwt.fits(text.as_bytes(), &signature), has_standard_signature, "{version}");
