@@ -402,7 +402,7 @@ async fn a_version_below_the_previous_release_rises_to_it_and_no_further() {
 
 /// `Gate::Since0_8`
 #[tokio::test(start_paused = true)]
-async fn an_eviction_is_also_a_label_until_the_version_rises() {
+async fn an_eviction_is_also_a_label_for_commands_of_the_previous_release() {
     let mut upgrade = Upgrade::start(1).await;
     let labels = [("evict-leaders".to_owned(), "true".to_owned())].into();
     let request = Request::new(StoreSetRequest { store_id: upgrade.store, labels, ..Default::default() });
@@ -414,6 +414,6 @@ async fn an_eviction_is_also_a_label_until_the_version_rises() {
     };
     assert_eq!(listed().await, (Some(true), true));
     upgrade.commit(Op::RaiseVersion(CURRENT.to_wire())).await;
-    assert_eq!(listed().await, (Some(true), false));
+    assert_eq!(listed().await, (Some(true), true), "they keep working after the rise");
     upgrade.group.stop_all().await;
 }

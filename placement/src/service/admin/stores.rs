@@ -34,11 +34,9 @@ pub fn list(context: &PlacementContext, term: Term) -> Vec<StoreState> {
     let unknown = leader_cache.dispatch.complete_map().err().unwrap_or_default();
     let mut listed: Vec<StoreState> =
         records.into_iter().map(|record| state(&leader_cache, record, &unknown)).collect();
-    // A proxy of 0.7.0 drops the field, and its console shows only this label.
-    if !context.cluster_version().allows(Gate::Since0_8) {
-        for state in listed.iter_mut().filter(|state| state.evicts_leaders == Some(true)) {
-            state.store.get_or_insert_default().labels.insert(EVICT_LABEL.0.to_owned(), EVICT_LABEL.1.to_owned());
-        }
+    // `Gate::Since0_8`: proxies and commands of 0.7.0 know only this label, and such commands also run after the rise.
+    for state in listed.iter_mut().filter(|state| state.evicts_leaders == Some(true)) {
+        state.store.get_or_insert_default().labels.insert(EVICT_LABEL.0.to_owned(), EVICT_LABEL.1.to_owned());
     }
     listed
 }
