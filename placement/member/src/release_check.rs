@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use braid_common::peer_credential::CredentialTracker;
 use braid_common::pool::PoolPeer;
 use braid_common::version_tracker::{PeerRelease, VersionState};
 use braid_proto::cluster_version::{ClusterVersion, Release};
@@ -14,7 +15,7 @@ use braid_proto::pb::{PlacementHeader, StatusRequest};
 use futures::future::join_all;
 
 use crate::data_dir::identity::DataDirIdentity;
-use crate::data_dir::members;
+use crate::data_dir::{credential_file, members};
 
 /// Time limit for a member's answer. Members that are gone must not delay a start for long.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -40,6 +41,10 @@ pub async fn before_start(mut addresses: Vec<String>, data_dir: &Path) -> Result
         if identity.version().min_release == Release::CURRENT {
             // The cluster has had this release, and refuses this process itself if it has moved on.
             return Ok(());
+        }
+        // With users, members answer only callers that have the credential.
+        if let Some((tracker, saved)) = CredentialTracker::of_process().zip(credential_file::read(data_dir).ok()) {
+            tracker.observe(saved);
         }
         let known = members::load(data_dir).ok().flatten().into_iter().flat_map(|known| known.members);
         addresses.extend(known.filter(|member| member.name != identity.name()).map(|member| member.url.addr));
@@ -84,8 +89,9 @@ fn judge(answers: &[Answer]) -> Result<()> {
     let stated = of_previous.filter_map(|answer| Release::from_wire(answer.header.cluster_version)).max();
     if let Some(version) = stated.filter(|version| *version < previous) {
         bail!(
-            "the cluster runs braid {previous}, but its cluster version is still {version}, which does not admit braid {current}: start \
-             this process with {previous} and run `braid admin upgrade finalize`, or stop all processes and then start them with {current}"
+            "the cluster runs braid {previous}, but its cluster version is still {version}, which does not admit braid {current}: stop \
+             all processes and then start them with {current}; or, if {previous} still opens this process's data directory, start the \
+             process with {previous} and run `braid admin upgrade finalize`"
         );
     }
     Ok(())

@@ -23,9 +23,13 @@ const TEMPORARY_FILE: &str = "peer-credential.new";
 
 /// What `data_dir` has saved. A directory without an identity has saved nothing.
 pub fn load(data_dir: &DataDir) -> Result<PeerAccess> {
-    let path = data_dir.path().join(FILE);
+    if data_dir.identity().is_none() { Ok(PeerAccess::default()) } else { read(data_dir.path()) }
+}
+
+/// The same for a directory that has an identity, and need not be open.
+pub(crate) fn read(data_dir: &Path) -> Result<PeerAccess> {
+    let path = data_dir.join(FILE);
     let read = match fs::read_to_string(&path) {
-        _ if data_dir.identity().is_none() => Ok(PeerAccess::default()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(PeerAccess::default()),
         read => read.and_then(|text| parse(&text).ok_or_else(|| io::Error::other("it is damaged"))),
     };
