@@ -9,7 +9,6 @@ use braid_control::pb::{
 };
 use braid_planner::map::WEIGHT_MIN;
 use braid_planner::{SchedulerKind, StoreView};
-use braid_proto::cluster_version::Gate;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::length_limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use braid_proto::text::counted;
