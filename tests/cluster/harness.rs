@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use braid_loadtest::cluster::{MemberCommandLine, ProcessRole, System};
+use braid_loadtest::judges::seeds;
 use braid_loadtest::process::{ChildProcess, ProcessSpec, free_port};
 use braid_world::invariant;
 use parking_lot::{Condvar, Mutex};
@@ -30,8 +31,15 @@ mod settle;
 pub const NO_FAILOVER: &str = "--election-timeout=5000";
 /// How long a cluster may take to become what a test waits for. Debug builds on two busy cores are slow.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
-/// Pause between two checks of something that is waited for.
+/// The shortest pause between two checks of something that is waited for.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest such pause.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
+
+/// Whether tests run in their long forms, as in `make test-all`.
+pub fn is_long() -> bool {
+    seeds::count(0, 1) == 1
+}
 
 /// The program under test.
 pub fn braid() -> Command {
@@ -47,15 +55,16 @@ pub fn run(args: &[&str]) -> Output {
     output(braid().args(args), b"")
 }
 
-/// Waits until `poll` gives something.
+/// Waits until `poll` gives something. A slow poll gets a longer pause: most start a program, which takes CPU from the servers.
 pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
+        let polled = Instant::now();
         if let Some(found) = poll() {
             return found;
         }
         assert!(started.elapsed() < WAIT_TIMEOUT, "waited {WAIT_TIMEOUT:?} for {what}");
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((3 * polled.elapsed()).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }
 

@@ -26,8 +26,8 @@ use crate::harness::{NO_FAILOVER, TestCluster, http_get, run as run_braid, wait_
 const SIXTEEN: &str = "a/,a/a,a0,b,bb,c,c/2,d,f,k,m,p,s,x,\\xff";
 /// Requests of each seed.
 const REQUESTS: u64 = 1_000;
-/// The same in `make test`, for the cases that merge no regions.
-const REQUESTS_SHORT: u64 = 300;
+/// The same in `make test`. The cases that merge regions make twice as many, so that they last for several merges.
+const REQUESTS_SHORT: u64 = 250;
 
 struct Case {
     flags: &'static [&'static str],
@@ -101,7 +101,7 @@ async fn judge(case: &Case) {
     age(&cluster);
     let known = case.regions as u64 + if case.reshapes { 100 } else { 0 };
     let new = seeds::first();
-    let requests = if case.reshapes { REQUESTS } else { seeds::count(REQUESTS_SHORT, REQUESTS) };
+    let requests = seeds::count(REQUESTS_SHORT * if case.reshapes { 2 } else { 1 }, REQUESTS);
     let endpoints: Vec<EndpointAddress> =
         cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let mut server = ServerTarget::connect(&endpoints).await.expect("the cluster is reachable");
@@ -194,7 +194,7 @@ async fn etcd_answers_as_the_model_does() {
             physical: true,
             serializable: true,
         };
-        let plan = DifferentialPlan { seed: SEED, first: 0, requests: 3_000, shape };
+        let plan = DifferentialPlan { seed: SEED, first: 0, requests: seeds::count(1_000, 3_000), shape };
         let outcome = run(&plan, &mut [session], |_| ()).await.expect("the store can be used");
         let agreement = outcome.unwrap_or_else(|failure| panic!("{failure}"));
         println!("seed {SEED}: {} requests agree", agreement.requests);

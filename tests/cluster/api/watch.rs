@@ -13,7 +13,7 @@ use braid_loadtest::writer::{SteadyWriter, WriterPlan};
 
 use crate::api::etcdctl::Etcdctl;
 use crate::faults::kill::{SNAPSHOTS, TRUNCATIONS, counted, prefixes, wait_fully_replicated};
-use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT, wait_for};
+use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT, is_long, wait_for};
 use checked_client::{CheckedWatch, DeliveredEvent, everything};
 
 /// Puts that must be acknowledged between two blows.
@@ -35,7 +35,8 @@ async fn a_watch_tells_everything_once_and_in_order_while_regions_fail_and_move(
         .expect("the load starts");
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
-    for victim in ["store-1", "store-2", "store-3"] {
+    // The short form has only the store that comes back by a raft snapshot.
+    for victim in ["store-1", "store-2", "store-3"].into_iter().filter(|victim| is_long() || *victim == "store-2") {
         cluster.process(victim).kill().expect("it can be killed");
         writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
         let by_snapshot = victim == "store-2";

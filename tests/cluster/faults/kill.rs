@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::api::etcdctl::{Etcdctl, is_late};
 use crate::harness::aged_database::{TINY_LEVELS, age, compare_replicas};
-use crate::harness::{TestCluster, WAIT_TIMEOUT, http_get, wait_for};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, http_get, is_long, wait_for};
 
 /// Puts that must be acknowledged between two blows: enough to reach every region from every client.
 const ROUND: u64 = 200;
@@ -71,7 +71,10 @@ async fn stores_placement_leader_and_proxies_are_killed_in_turn_under_load() {
     writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     let leader = cluster.placement_leader();
-    for victim in ["store-1", "store-2", "store-3", &leader, "proxy-1"] {
+    let victims = ["store-1", "store-2", "store-3", &leader, "proxy-1"];
+    // The short form kills one process of each role.
+    let victims = &victims[if is_long() { 0 } else { 2 }..];
+    for victim in victims {
         cluster.process(victim).kill().expect("it can be killed");
         writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
         cluster.process(victim).restart().expect("it starts again");
@@ -79,7 +82,7 @@ async fn stores_placement_leader_and_proxies_are_killed_in_turn_under_load() {
         wait_fully_replicated(&cluster, 8);
         writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {victim} back: {error:#}"));
     }
-    assert!(judge(writer).await as u64 >= 11 * ROUND);
+    assert!(judge(writer).await as u64 >= (1 + 2 * victims.len() as u64) * ROUND);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -14,7 +14,7 @@ use crate::api::watch::checked_client::{CheckedWatch, everything};
 use crate::api::watch::delivers_all_events;
 use crate::faults::kill::{is_fully_replicated, prefixes, wait_fully_replicated};
 use crate::harness::aged_database::{HistoryWriter, LEVELS, TINY_LEVELS, age, compare_replicas};
-use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT, wait_for};
+use crate::harness::{NO_FAILOVER, TestCluster, WAIT_TIMEOUT, is_long, wait_for};
 
 /// Requests that must be answered between two changes.
 const ROUND: u64 = 100;
@@ -48,7 +48,7 @@ fn count(cluster: &TestCluster) -> usize {
 }
 
 /// Cut, moved to another store, merged again, three times over, once with a store that dies in the middle: what the clients
-/// were told is strictly serializable.
+/// were told is strictly serializable. The short form has only the round with the dying store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strictly_serializable_during_split_move_merge() {
     let mut cluster = TestCluster::split(1, 4, 2, &["--initial-regions", "4"], &[TINY_LEVELS]);
@@ -64,7 +64,9 @@ async fn strictly_serializable_during_split_move_merge() {
     let mut run = SerializabilityRun::start(plan).await.expect("the clients start");
     run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers");
 
-    for (round, key) in [":c/02", "Qe/02", "ig/02"].into_iter().enumerate() {
+    for (round, key) in
+        [":c/02", "Qe/02", "ig/02"].into_iter().enumerate().filter(|(round, _)| is_long() || *round == 1)
+    {
         wait_for("the region to be cut", || {
             let split = cluster.admin_output(&["region", "split", "--key", key]);
             (split.status.success() || id_of(&at_key(&cluster, key)) != id_of(&at_key(&cluster, &key[..3])))

@@ -10,11 +10,10 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use braid_loadtest::cluster::{Binary, System};
-use braid_loadtest::judges::seeds;
 use braid_loadtest::process::wait_within;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-use crate::harness::WAIT_TIMEOUT;
+use crate::harness::{WAIT_TIMEOUT, is_long};
 
 /// Long for a line that should not come, short for a test.
 const QUIET: Duration = Duration::from_millis(300);
@@ -36,7 +35,7 @@ pub fn reference_etcd() -> Binary {
     let path = std::env::var_os("BRAID_CACHE").map_or_else(home_cache, PathBuf::from).join("etcd-3.7/etcd");
     match Binary::new(System::Etcd, path) {
         Ok(binary) => announce(binary),
-        Err(why) if seeds::count(0, 1) == 1 => {
+        Err(why) if is_long() => {
             panic!("{why}: the long tests need etcd 3.7. Install Go, and run `make setup`")
         }
         Err(_) => etcd(),

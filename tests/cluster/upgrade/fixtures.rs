@@ -23,7 +23,7 @@ use serde_json::{Map, Value};
 
 use crate::api::etcdctl;
 use crate::harness::clients::{RunningProgram, output};
-use crate::harness::{TestCluster, WAIT_TIMEOUT, braid, free_url, must_run, stop, texts, wait_for};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, braid, free_url, is_long, must_run, stop, texts, wait_for};
 
 /// Clusters without authentication ignore it.
 pub const ROOT: &str = "--user=root:secret";
@@ -144,7 +144,10 @@ fn check_cluster(version: &str, name: &str) {
     }
 
     assert_eq!(upgrade(&mut cluster, "finalize")["cluster_version"], current.as_str());
-    run_checks(&mut cluster, version, name, "checks", "finalized");
+    // The short form checks the finalized cluster only after its restart.
+    if is_long() {
+        run_checks(&mut cluster, version, name, "checks", "finalized");
+    }
 
     kill_and_restart(&mut cluster);
     assert_eq!(upgrade(&mut cluster, "status")["cluster_version"], current.as_str());
