@@ -182,6 +182,26 @@ fn old_entries_are_applied_to_converted_rows_as_to_the_old_ones() {
     assert_eq!((member.state.holds().len(), member.state.restore()), (0, &RestoreState::default()));
 }
 
+/// The fixture has the key and the value of one row on each line, in base64.
+#[test]
+fn recorded_rows_of_format_3_open_and_rise() {
+    let fixture = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/state/old_forms/format-3.txt"))
+        .expect("a fixture");
+    let mut converted = opened_from_0_6_0();
+    converted.apply(Op::SetScheduling(SetScheduling::default()));
+    let lines =
+        converted.disk.iter().map(|(key, value)| format!("{}:{}\n", STANDARD.encode(key), STANDARD.encode(value)));
+    assert_eq!(fixture, String::from_iter(lines), "other rows need another format");
+
+    let decode = |text| STANDARD.decode(text).expect("base64");
+    let rows = fixture.lines().map(|line| line.split_once(':').expect("a key and a value"));
+    let disk = BTreeMap::from_iter(rows.map(|(key, value)| (decode(key), decode(value))));
+    let mut member = Member { state: PlacementState::load(&disk).expect("rows of format 3"), disk };
+    check_typed(&member.state);
+    member.apply(member.state.overdue_rise().expect("a release was skipped"));
+    check_typed(&member.state);
+}
+
 #[test]
 fn the_rise_of_an_earlier_upgrade_closes_no_directory_to_the_previous_release() {
     let mut member = founded(ClusterVersion::INITIAL);
