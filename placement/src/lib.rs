@@ -68,6 +68,7 @@ pub mod state;
 mod state_machine;
 pub mod store_admin;
 mod store_overview;
+mod token_key;
 mod unsafe_recovery;
 mod upgrade;
 mod users;

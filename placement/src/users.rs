@@ -16,7 +16,7 @@ use braid_auth::{AuthStore, PAGE_BYTES};
 use braid_common::task_monitor::TaskMonitor;
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::user_change::Change;
-use braid_control::pb::{FollowUsersRequest, FollowUsersResponse, ReadUsersRequest, TokenKey, UserChange};
+use braid_control::pb::{FollowUsersRequest, FollowUsersResponse, ReadUsersRequest, UserChange};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
@@ -30,6 +30,7 @@ use crate::liveness::PROXY_DOWN;
 use crate::peer_credential;
 use crate::state::{PlacementApplyResult, PlacementState};
 use crate::state_machine::ProposeError;
+use crate::token_key::random_key;
 
 pub mod source_users;
 
@@ -41,7 +42,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_LIFE: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How often the age of the key is checked.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const SECRET_BYTES: usize = 32;
 
 /// Why a change of users and roles has failed.
 #[derive(Debug, PartialEq, Eq)]
@@ -220,13 +220,10 @@ pub async fn renew_keys(context: &PlacementContext, term: Term) {
     }
 }
 
-pub(crate) fn random_key() -> TokenKey {
-    let secret: Vec<u8> = (0..SECRET_BYTES / 8).flat_map(|_| world::random_u64().to_be_bytes()).collect();
-    TokenKey { id: 0, secret: secret.into(), since_ms: world::unix_ms() }
-}
-
 #[cfg(test)]
 mod tests {
+    use braid_control::pb::TokenKey;
+
     use super::*;
 
     #[test]

@@ -42,6 +42,7 @@ use crate::event_log::event;
 use crate::membership::member_list::MemberConfig;
 use crate::state::{IDS_MAX, PlacementState};
 use crate::state_machine::REGION;
+use crate::token_key::random_key;
 
 /// Contains [`WANTED`] or [`DONE`].
 const FILE: &str = "FORCE-NEW-CLUSTER";
@@ -405,7 +406,7 @@ fn compensation_ops(state: &PlacementState, epoch: u64, unix_ms: u64) -> Vec<Op>
     let change = Some(AuthChange::VoidTokens(loss::next_auth_revision(state.users().revision(), unix_ms)));
     let void = Op::ChangeUsers(UserChange { change });
     // This may be a rehearsal on a copy, whose original must not accept the tokens that are signed from now on.
-    let key = state.users().token_keys().last().map(|_| AuthChange::TokenKey(crate::users::random_key()));
+    let key = state.users().token_keys().last().map(|_| AuthChange::TokenKey(random_key()));
     let rotate = key.map(|key| Op::ChangeUsers(UserChange { change: Some(key) }));
     [Op::OpenWindow(open), Op::AllocateIds(skip)]
         .into_iter()
@@ -461,7 +462,7 @@ mod tests {
 
     #[test]
     fn a_recovered_copy_signs_tokens_with_a_key_that_its_original_lacks() {
-        let (mut state, original) = (PlacementState::default(), crate::users::random_key());
+        let (mut state, original) = (PlacementState::default(), random_key());
         state.apply(Op::ChangeUsers(UserChange { change: Some(AuthChange::TokenKey(original.clone())) }));
         compensation_ops(&state, RECOVERY_JUMP, 0).into_iter().for_each(|op| _ = state.apply(op));
         assert_ne!(state.users().token_keys().last().expect("it has a key").secret, original.secret);
