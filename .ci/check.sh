@@ -13,6 +13,8 @@ crate_of() {
     case $1 in
     # A test of the proxy compares its paths with this page.
     docs/operations/ports.md) echo braid-proxy && return ;;
+    # Each of these files belongs to one of two crates (proto/generate.rs). The other crate is not compiled again.
+    proto/proto/braid/*) echo braid-proto && echo braid-control && return ;;
     # Its tests check the links and the navigation.
     *.md) echo braid-scripts && return ;;
     # The root package, whose tests all start clusters.
