@@ -90,8 +90,13 @@ for file in "${typed[@]}"; do
     run_from_pypi "$MYPY" --strict --follow-imports=silent --no-error-summary --cache-dir "$BRAID_CACHE/linters/mypy-cache" "$file" ||
         failed+=(mypy)
 done
+if ! command -v go >/dev/null; then
+    advice="go is missing, and Debian's is too old for the modules here; install it from https://go.dev/dl"
+    [ -z "${CI:-}${BRAID_TEST_LONG:-}" ] || fail "$advice"
+    echo "lint-scripts: SKIPPED ${#go[@]} Go files, which CI and make test-all check: $advice" >&2
+    go=()
+fi
 for file in "${go[@]}"; do
-    command -v go >/dev/null || fail "go is missing, and Debian's is too old for the modules here; install it from https://go.dev/dl"
     (
         cd "${file%/*}"
         # In a module, a file can only be checked with the rest of its package.
