@@ -1,5 +1,6 @@
 //! Gives a cluster an old database, with history in many levels of RocksDB, and compares its replicas afterwards.
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -21,6 +22,8 @@ const VALUE_BYTES: usize = 4 << 10;
 const AT_ONCE: u64 = 32;
 /// Several times as many versions as fill every level.
 const VERSIONS_MAX: u64 = 4_096;
+/// With so many files in level 0, writing pauses. On a busy machine, RocksDB would otherwise stop writes, and puts would time out.
+const LEVEL0_FILES_MAX: usize = 32;
 
 /// Fills several levels with history, and leaves no key behind. Returns the number of versions. The stores need [`TINY_LEVELS`].
 pub fn age(cluster: &TestCluster) -> u64 {
@@ -52,6 +55,8 @@ impl<'a> HistoryWriter<'a> {
         };
         let mut seen = filled();
         while seen.is_none() && self.versions < VERSIONS_MAX {
+            let has_room = || databases(dir).iter().all(|dir| level0_files(dir) < LEVEL0_FILES_MAX).then_some(());
+            wait_for("compactions to catch up", has_room);
             self.write(AT_ONCE);
             seen = filled();
         }
@@ -106,6 +111,18 @@ fn depth(database: &Path) -> usize {
         Some(files.split_whitespace().skip(1).filter(|files| *files != "0").count())
     };
     String::from_utf8_lossy(&log).lines().filter_map(levels_in_use).max().unwrap_or(0)
+}
+
+/// The most files that a column family has in level 0, by the same lines of RocksDB's log.
+fn level0_files(database: &Path) -> usize {
+    fn files_of(line: &str) -> Option<(&str, usize)> {
+        let (before, files) = line.split_once("files[")?;
+        let (family, _) = before.rsplit_once('[')?.1.split_once(']')?;
+        Some((family, files.split_whitespace().next()?.parse().ok()?))
+    }
+    let log = fs::read(database.join("LOG")).expect("RocksDB's log");
+    let log = String::from_utf8_lossy(&log);
+    log.lines().filter_map(files_of).collect::<HashMap<_, _>>().into_values().max().unwrap_or(0)
 }
 
 /// The regions as `region check` shows them, once it has reached every replica.
