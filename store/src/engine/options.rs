@@ -30,6 +30,8 @@ const LATEST_HASH_RATIO: f64 = 0.75;
 const RUN_BLOCK_BYTES: usize = 16 << 10;
 /// Size of files of history and events: small, so that a pass over them can be made in small steps.
 pub const HISTORY_FILE_BYTES: u64 = 16 << 20;
+/// Size of the other files, unless the store has little memory.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Part of a memtable that its bloom filter takes.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.05;
 /// A new file is compacted if, among so many neighbouring rows, so many are deletes. Until then, a scan over deleted keys steps over every
@@ -50,6 +52,8 @@ const WARM_CACHE_BYTES_MIN: u64 = 32 << 20;
 const WARM: &str = "block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction}";
 /// The blocks of a deleted file leave the cache, unless fewer than one in a thousand are in it. They would stay until it is full.
 const UNCACHED: &str = "uncache_aggressiveness=690";
+/// A compaction ends a file when its data, index and filter together reach the target size.
+const INDEX_COUNTS: &str = "target_file_size_is_upper_bound=true";
 /// A spill is sorted, so the search for a row's place begins at the previous one.
 const HINTED: &str = "memtable_insert_with_hint_prefix_extractor=capped:1";
 /// Files above the last level are soon rewritten, so LZ4 searches them less thoroughly. A negative level is its acceleration.
@@ -125,8 +129,12 @@ pub fn column_families(options: &EngineOptions, boundary: &CompactionBoundary) -
 
 /// The options of a column family that do not depend on the compaction boundary.
 fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
-    let family = Options::default().get_options_from_string(format!("{HINTED};{COMPRESSION_EFFORT};{UNCACHED}"));
+    let family =
+        Options::default().get_options_from_string(format!("{HINTED};{COMPRESSION_EFFORT};{UNCACHED};{INDEX_COUNTS}"));
     let mut family = family.expect("RocksDB has these options");
+    // A compaction keeps the index of the file that it writes in memory. Long keys with a common prefix are in that index whole, so the
+    // index counts towards the file's size, and that size follows the memory, as memtables do.
+    family.set_target_file_size_base((2 * memtable_bytes as u64).clamp(HISTORY_FILE_BYTES, FILE_BYTES_MAX));
     family.set_compression_type(DBCompressionType::Lz4);
     family.set_bottommost_compression_type(DBCompressionType::Lz4);
     family.set_max_write_buffer_number(MEMTABLES_MAX);

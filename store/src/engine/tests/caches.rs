@@ -44,6 +44,27 @@ fn a_get_reads_a_few_blocks_even_if_the_index_is_larger_than_the_cache() {
 }
 
 #[test]
+fn a_compaction_of_long_keys_that_compress_ends_its_files_by_the_size_of_their_index() {
+    const KEY_BYTES: u64 = 8_000;
+    const ROWS: u64 = 8_000;
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let db = open(&dir);
+    let family = db.cf_handle(LATEST).expect("a family of the engine");
+    // Two runs of keys that overlap, so that their files are rewritten.
+    for first in 0..2 {
+        let file = db.build_sst(&file_options(LATEST), |file| {
+            let key = |number| format!("{}{number:08}", "0".repeat(KEY_BYTES as usize));
+            (first..ROWS).step_by(2).try_for_each(|number| file.put(key(number).as_bytes(), b"v"))
+        });
+        db.ingest_sst(family, &file.expect("written")).expect("taken in");
+    }
+    db.compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
+    let rows: Vec<u64> = db.live_files().expect("listed").iter().map(|file| file.num_entries).collect();
+    assert_eq!(rows.iter().sum::<u64>(), ROWS);
+    assert!(rows.iter().all(|rows| rows * KEY_BYTES <= HISTORY_FILE_BYTES), "{rows:?}");
+}
+
+#[test]
 fn a_miss_in_the_caches_is_never_taken_for_an_absent_key_or_the_end_of_a_range() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let (db, mut random) = (large(&dir), TestRng(2));
