@@ -49,8 +49,10 @@ impl RegionData {
             let StoredKey::Lease { id } = StoredKey::decode(LEASES, row)? else {
                 return Err(Damaged(format!("{row:02x?} is not a key of {LEASES}")));
             };
-            let lease = StoredLease::decode(value)
+            let mut lease = StoredLease::decode(value)
                 .map_err(|error| Damaged(format!("the record of lease {id} cannot be read: {error}")))?;
+            // Decoding leaves room for four ranges, which would double the memory of a new leader's leases.
+            lease.ranges.shrink_to_fit();
             found.push((id, lease));
             rows.next();
         }

@@ -100,6 +100,8 @@ impl LeaseTable {
     /// that are being revoked, with their ranges.
     pub fn absorb(&mut self, rows: Vec<(i64, StoredLease)>, now: u64) -> Vec<(i64, Vec<LeaseRange>)> {
         let mut revoking = Vec::new();
+        // Loading must not need more memory than granting did. A map that grows exists twice for a moment.
+        self.leases.reserve(rows.len());
         for (id, row) in rows {
             let left = if row.remaining > 0 { row.remaining } else { row.ttl };
             let deadline = end(now, left).saturating_add(extension_ms());
