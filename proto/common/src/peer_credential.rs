@@ -7,6 +7,8 @@
 //! Every connection needs the credential, so the program installs one [`CredentialTracker`] for the whole process. Simulated processes have
 //! none, and present nothing.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -165,8 +167,12 @@ pub fn parse(text: &str) -> Option<&str> {
 /// # Errors
 /// What is wrong with the file, without its contents.
 pub fn read(path: &Path) -> Result<String, String> {
-    let file = path.display();
-    let text = std::fs::read(path).map_err(|error| format!("--peer-credential-file: cannot read {file}: {error}"))?;
+    /// Far more than a credential. The file may be a device without an end.
+    const BYTES_MAX: u64 = 1 << 10;
+    let (file, mut text) = (path.display(), Vec::new());
+    File::open(path)
+        .and_then(|opened| opened.take(BYTES_MAX).read_to_end(&mut text))
+        .map_err(|error| format!("--peer-credential-file: cannot read {file}: {error}"))?;
     parse(&String::from_utf8_lossy(&text)).map(str::to_owned).ok_or_else(|| {
         format!(
             "--peer-credential-file: {file} does not begin with a credential of {CREDENTIAL_DIGITS} hexadecimal digits; write the output \
@@ -234,5 +240,6 @@ mod tests {
             assert_eq!(parse(&text), Some(credential.as_str()));
         }
         assert_eq!(["", "secret", &credential[1..], &credential.replace('f', "g")].map(parse), [None; 4]);
+        assert!(read(Path::new("/dev/zero")).is_err_and(|why| why.contains("does not begin with a credential")));
     }
 }
