@@ -52,9 +52,11 @@ impl HttpArgs {
     }
 }
 
-/// Parses a URL with one of etcd's schemes, normalised as browsers send origins: in lower case, without a trailing slash.
+/// Parses a URL with one of etcd's schemes, normalised as browsers send origins: in lower case, without a trailing slash or a default port.
 fn origin(text: &str) -> Result<String, String> {
     let given = trim_input(text).trim_end_matches('/').to_lowercase();
+    let default_port = if given.starts_with("https://") { ":443" } else { ":80" };
+    let given = given.strip_suffix(default_port).unwrap_or(&given).to_owned();
     let has_scheme = matches!(given.split_once("://"), Some(("http" | "https" | "unix" | "unixs", _)));
     if has_scheme || given.is_empty() || given == "*" {
         return Ok(given);
@@ -68,9 +70,14 @@ mod tests {
 
     #[test]
     fn origins_are_as_browsers_say_them() {
-        for (given, read) in
-            [("*", "*"), ("http://A.example/", "http://a.example"), ("https://a:8443", "https://a:8443")]
-        {
+        for (given, read) in [
+            ("*", "*"),
+            ("http://A.example/", "http://a.example"),
+            ("https://a:8443", "https://a:8443"),
+            ("https://a:443/", "https://a"),
+            ("http://a:80", "http://a"),
+            ("https://a:80", "https://a:80"),
+        ] {
             assert_eq!(origin(given).as_deref(), Ok(read));
         }
         for wrong in ["a.example", "http://", "ftp://a"] {
