@@ -10,7 +10,7 @@
 //! | a region does not respond | waiting requests are dropped silently; the last known result stays |
 //!
 //! In the last case, the stream ends with the error if that affects no other lease, or if this proxy cannot get rights from placement. The
-//! client then tries another proxy. Such an outage must not count against the lease (rule L6), so the check [holds](hold) the lease.
+//! client then tries another proxy. Such an outage must not count against the lease (rule L6), so the check renews the lease meanwhile.
 //!
 //! Rights may change while an allowed request waits for its turn, or may turn out to be outdated when its region answers (rule A1). So
 //! every query is [authorised](KeepAliveCaller::authorize) once more, which usually only compares versions.
