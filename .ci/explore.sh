@@ -26,7 +26,7 @@ fail() {
     fail "a test of the checkers has failed, see the first run above and docs/testing.md#testing-the-checkers"
 
 # The random tests outside the simulation run once for every 20 minutes of it.
-others='test(/^(api::differential|operations::concurrent_admin|backups::concurrent)::/) & binary(=cluster) | test(what_a_command_has_promised)'
+others='test(/^(api::differential|operations::concurrent_admin|backups::concurrent|resources::memory_pressure)::/) & binary(=cluster) | test(what_a_command_has_promised)'
 for round in $(seq 0 $(((minutes - 1) / 20))); do
     other_seed=$((seed + 2000 * round))
     BRAID_TEST_SEED=$other_seed "$CARGO" nextest run --locked --workspace --profile all -E "$others" ||

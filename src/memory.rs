@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 pub mod budgets;
+mod guard;
 
 /// Interval of returning free memory, for each thread.
 const GIVE_BACK: Duration = Duration::from_secs(2);

@@ -82,6 +82,8 @@ pub struct LastProxyHeartbeat {
     pub bounds_reached: Vec<ClientBound>,
     /// The client that has too many watches or idle streams; empty if unknown.
     pub leaking_client: String,
+    /// The client with the most unsent responses while memory was short; empty if there is none.
+    pub slowest_reader: String,
     /// Whether its process has recently dropped audit records.
     pub drops_audit_records: bool,
     /// Whether a backup is being restored through it.
@@ -374,6 +376,7 @@ impl LivenessTracker {
             held_back: (beat.held_back_ms > 0).then_some(held_back),
             bounds_reached: beat.bounds_reached().collect(),
             leaking_client: beat.leaking_client.clone(),
+            slowest_reader: beat.slowest_reader.clone(),
             drops_audit_records: beat.drops_audit_records,
             restoring: beat.restoring,
             unanswering: beat.unanswering_stores.iter().copied().map(StoreId).collect(),

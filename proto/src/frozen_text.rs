@@ -13,6 +13,9 @@ pub const LARGE_DELETE_RUNNING: &str = "a large delete of these keys advances";
 /// Store to caller: why it is busy for a request that may fit into memory later.
 pub const WAITING_FOR_MEMORY: &str = "waiting for memory";
 
+/// Store to proxy: why it is busy for a follow that it has no memory for.
+pub const TOO_MANY_FOLLOWS: &str = "the proxy has too many watch subscriptions";
+
 /// Store to proxy to command: begins every rejection by the memory budget.
 pub const NO_MEMORY: &str = "braid: not enough memory for this request";
 

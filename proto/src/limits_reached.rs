@@ -27,14 +27,36 @@ const ALL: [ClientBound; 9] = [
 /// When each limit last turned a client away, in milliseconds since 1970; 0: never.
 static REACHED: [AtomicU64; ALL.len()] = [const { AtomicU64::new(0) }; ALL.len()];
 
-/// See [`leaking_client`].
-static LEAKING: Mutex<Option<LeakingClient>> = Mutex::new(None);
+/// The connection with the most watches and idle streams, of those that were refused more.
+pub static LEAKING_CLIENT: WorstClient = WorstClient(Mutex::new(None));
+/// The connection with the most unsent responses while memory was short.
+pub static SLOWEST_READER: WorstClient = WorstClient(Mutex::new(None));
 
-struct LeakingClient {
+/// The connection that has held the most memory of some kind in the last minute. Its user is left out, because the role `braid-admin` may
+/// see `health`, but not the names of users.
+pub struct WorstClient(Mutex<Option<NotedClient>>);
+
+struct NotedClient {
     address: String,
-    open: usize,
+    bytes: usize,
     /// In milliseconds since 1970.
-    rejected_at: u64,
+    noted_at: u64,
+}
+
+impl WorstClient {
+    /// Records that the connection from `address` holds `bytes`.
+    pub fn note(&self, address: &str, bytes: usize) {
+        let (mut worst, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), world::unix_ms());
+        if worst.as_ref().is_none_or(|worst| bytes >= worst.bytes || !is_news(worst.noted_at, now)) {
+            *worst = Some(NotedClient { address: address.to_owned(), bytes, noted_at: now });
+        }
+    }
+
+    /// The address of the connection, if there is one.
+    pub fn address(&self) -> Option<String> {
+        let worst = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        worst.as_ref().filter(|worst| is_news(worst.noted_at, world::unix_ms())).map(|worst| worst.address.clone())
+    }
 }
 
 /// Records that `bound` has turned a client away. Returns whether this has not happened for a while, so that it is worth a log line.
@@ -63,21 +85,6 @@ pub fn reached_lately() -> Vec<ClientBound> {
     ALL.into_iter().filter(|bound| is_news(REACHED[*bound as usize].load(Ordering::Relaxed), now)).collect()
 }
 
-/// Records that the connection from `address` was rejected because it has `open` watches or idle streams. Its user is left out,
-/// because the role `braid-admin` may see `health`, but not the names of users.
-pub fn note_leaking_client(address: &str, open: usize) {
-    let (mut worst, now) = (LEAKING.lock().unwrap_or_else(PoisonError::into_inner), world::unix_ms());
-    if worst.as_ref().is_none_or(|worst| open >= worst.open || !is_news(worst.rejected_at, now)) {
-        *worst = Some(LeakingClient { address: address.to_owned(), open, rejected_at: now });
-    }
-}
-
-/// Of those connections in the last minute, the address of the one with the most.
-pub fn leaking_client() -> Option<String> {
-    let worst = LEAKING.lock().unwrap_or_else(PoisonError::into_inner);
-    worst.as_ref().filter(|worst| is_news(worst.rejected_at, world::unix_ms())).map(|worst| worst.address.clone())
-}
-
 /// Whether `then` is in the last minute. A time far ahead of `now` is an old one: the clock was set back since.
 fn is_news(then: u64, now: u64) -> bool {
     now.abs_diff(then) <= NEWS_MS
@@ -98,10 +105,10 @@ mod tests {
 
     #[test]
     fn the_client_with_the_most_watches_is_named() {
-        note_leaking_client("10.0.0.1:1", 10);
-        note_leaking_client("10.0.0.2:2", 900);
-        note_leaking_client("10.0.0.3:3", 20);
-        assert_eq!(leaking_client().as_deref(), Some("10.0.0.2:2"));
+        LEAKING_CLIENT.note("10.0.0.1:1", 10);
+        LEAKING_CLIENT.note("10.0.0.2:2", 900);
+        LEAKING_CLIENT.note("10.0.0.3:3", 20);
+        assert_eq!(LEAKING_CLIENT.address().as_deref(), Some("10.0.0.2:2"));
     }
 
     #[test]

@@ -82,17 +82,14 @@ pub async fn handle(
     let deadline = deadline(call.headers());
     let mut responses = GrpcResponses::new(client_service.grpc(call), deadline, budget.clone());
     let first = std::future::poll_fn(|context| responses.poll_next(context)).await;
+    // A stream keeps no message for long.
+    let kept_bytes = first.iter().flatten().filter(|_| !route.is_server_streaming).map(|message| message.len()).sum();
     let response = if route.is_server_streaming {
         stream_response(route, first, responses)
     } else {
         unary_response(route, first, budget)
     };
-    // A response of known length is a single chunk.
-    let is_chunked = hyper::body::Body::size_hint(response.body()).exact().is_none();
-    match deadline {
-        Some(deadline) if is_chunked => response.map(|body| client_service.client().expiry.add(body, None, deadline)),
-        _ => response,
-    }
+    response.map(|body| client_service.client().unsent.add(kept_bytes, false).attach(body, None))
 }
 
 /// The gRPC call for a request with these messages.

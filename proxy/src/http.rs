@@ -9,6 +9,7 @@
 //!   `/livez/serializable_read` is what etcd's `/livez` does.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Path, RawQuery, Request, State};
@@ -21,6 +22,7 @@ use braid_common::budget::Overhead;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use serde_json::json;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::capabilities::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
@@ -32,6 +34,9 @@ use crate::ready::HEALTH_KEY;
 use checks::{LIVE, READY};
 
 mod checks;
+
+/// A server that has no room for any request for this long is not ready.
+const ADMISSION_WAIT: Duration = Duration::from_secs(1);
 
 /// Adds the HTTP pages to `router`, and handles all unknown paths.
 pub fn add_to(router: Router, context: Arc<ProxyContext>) -> Router {
@@ -163,6 +168,12 @@ fn no_page() -> Response {
 
 /// Reads a key like a client.
 async fn read(context: &ProxyContext, serializable: bool) -> Result<(), Status> {
+    // Only readiness fails, because a restart would not help.
+    if !serializable && !context.in_flight.admits_calls(Instant::now() + ADMISSION_WAIT).await {
+        return Err(Status::resource_exhausted(
+            "braid: the server has no memory for any request; see `braid admin health`",
+        ));
+    }
     let request = RangeRequest {
         key: Bytes::from_static(HEALTH_KEY),
         limit: 1,

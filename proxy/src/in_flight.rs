@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use braid_common::budget::{MemoryBudget, Overhead, OverheadCharge};
+use braid_common::budget::{MemoryBudget, Overhead, OverheadCharge, wait_in};
 pub use braid_proto::limits_reached::too_many;
 use braid_proto::pb::ClientBound;
 use braid_proto::{error, limits_reached};
@@ -20,18 +20,18 @@ use crate::admission::FlowKey;
 use crate::config::{CALL_BYTES, ProxyConfig};
 
 pub mod connections;
-pub(crate) mod expiry;
 mod flood;
+mod unread;
 pub(crate) mod unsent;
 
-use expiry::ResponseExpiry;
 use flood::FloodScore;
+use unread::UnreadResponses;
 use unsent::UnsentTracker;
 
 /// The memory of an idle stream or of a wait for a lock.
 pub const STREAM_BYTES: usize = 4 << 10;
-/// The memory of an idle watch in proxy and store, without its keys.
-const WATCH_BYTES: usize = 1_400;
+/// The memory of an idle watch of a range of its own, in proxy and store, without its keys.
+const WATCH_BYTES: usize = 2_400;
 /// A connection's streams and watches may take this many times the memory that they leave above the reserve.
 const SHARE_FACTOR: usize = 4;
 /// The share of a connection is never less than this, so a connection that leaks keeps at most one other out.
@@ -43,7 +43,10 @@ const NEW_REQUESTS: usize = 16;
 
 /// The calls and streams of all clients of a proxy.
 #[derive(Clone, Debug)]
-pub struct InFlight(MemoryBudget);
+pub struct InFlight {
+    budget: MemoryBudget,
+    unread: Arc<UnreadResponses>,
+}
 
 /// The calls, streams and watches of one connection.
 #[derive(Debug)]
@@ -56,12 +59,9 @@ pub struct ClientInFlight {
     idle_bytes: AtomicUsize,
     /// How many requests the connection has sent, counted until it is no longer new.
     sent: AtomicUsize,
-    /// The client's address.
-    pub(crate) from: String,
     /// The flow of the connection's requests that name no user.
     pub(crate) flow: FlowKey,
     pub(crate) unsent: Arc<UnsentTracker>,
-    pub(crate) expiry: Arc<ResponseExpiry>,
     score: Mutex<FloodScore>,
 }
 
@@ -75,27 +75,37 @@ pub struct ClientPermit {
 
 impl InFlight {
     pub fn new(budget: MemoryBudget) -> Self {
-        Self(budget)
+        Self { unread: UnreadResponses::new(budget.clone()), budget }
+    }
+
+    /// Closes connections that do not read while memory is short, for as long as the proxy exists.
+    pub fn close_unread(&self) -> impl Future<Output = ()> + use<> {
+        UnreadResponses::run(Arc::downgrade(&self.unread))
+    }
+
+    /// Whether there is room for a call at any moment before `deadline`. That also holds under overload, where calls keep ending.
+    pub async fn admits_calls(&self, deadline: Instant) -> bool {
+        wait_in(&Arc::default(), deadline, || self.budget.room(Overhead::Call) >= CALL_BYTES).await.is_some()
     }
 
     /// Charges a task that may outlive the call that started it. Returns `None` if there is no room.
     pub fn begin(&self) -> Option<OverheadCharge> {
-        self.0.try_take_overhead(Overhead::Call, CALL_BYTES)
+        self.budget.try_take_overhead(Overhead::Call, CALL_BYTES)
     }
 
     /// Charges a task that may outlive the wait for a lock that started it. Returns `None` if there is no room.
     pub fn begin_resting(&self) -> Option<OverheadCharge> {
-        self.0.try_take_overhead(Overhead::Stream, STREAM_BYTES)
+        self.budget.try_take_overhead(Overhead::Stream, STREAM_BYTES)
     }
 
     /// The number of calls that are in progress or queued, without idle streams.
     pub fn count(&self) -> usize {
-        self.0.overhead(Overhead::Call) / CALL_BYTES
+        self.budget.overhead(Overhead::Call) / CALL_BYTES
     }
 
     /// The number of idle streams and of waits for locks.
     pub fn resting(&self) -> usize {
-        self.0.overhead(Overhead::Stream) / STREAM_BYTES
+        self.budget.overhead(Overhead::Stream) / STREAM_BYTES
     }
 
     /// Whether calls take more than half of the memory that they may take.
@@ -111,28 +121,26 @@ impl InFlight {
 
     /// The share of their memory that arriving and queued requests take, from 0 to 1.
     pub fn message_fill(&self) -> f64 {
-        let held = self.0.overhead(Overhead::Message);
-        held as f64 / (held + self.0.room(Overhead::Message)).max(1) as f64
+        let held = self.budget.overhead(Overhead::Message);
+        held as f64 / (held + self.budget.room(Overhead::Message)).max(1) as f64
     }
 
     fn capacity(&self) -> usize {
-        self.count() + self.0.room(Overhead::Call) / CALL_BYTES
+        self.count() + self.budget.room(Overhead::Call) / CALL_BYTES
     }
 }
 
 impl ClientInFlight {
     /// A connection from the address `from`, without requests.
-    pub fn new(config: &ProxyConfig, budget: &MemoryBudget, from: String) -> Arc<Self> {
+    pub fn new(config: &ProxyConfig, all: &InFlight, from: String) -> Arc<Self> {
         Arc::new(Self {
-            budget: budget.clone(),
+            budget: all.budget.clone(),
             requests: AtomicUsize::new(0),
             requests_max: config.max_in_flight_of_client,
             idle_bytes: AtomicUsize::new(0),
             sent: AtomicUsize::new(0),
             flow: FlowKey::new(host_of(&from), world::random_u64()),
-            from,
-            unsent: UnsentTracker::new(budget.clone()),
-            expiry: ResponseExpiry::new(budget.clone()),
+            unsent: UnsentTracker::new(&all.unread, from),
             score: Mutex::default(),
         })
     }
@@ -223,19 +231,26 @@ impl ClientInFlight {
             self.requests_max
         );
         if limits_reached::reached(ClientBound::RequestsOfOne) {
-            tracing::warn!(from = self.from, "{why}");
+            tracing::warn!(from = self.unsent.from, "{why}");
         }
         Status::resource_exhausted(why)
     }
 
     fn reject_leak(&self, bytes: usize, user: Option<&str>) -> Status {
-        limits_reached::note_leaking_client(&self.from, bytes);
+        limits_reached::LEAKING_CLIENT.note(&self.unsent.from, bytes);
         if limits_reached::reached(ClientBound::RestingOfOne) {
-            tracing::warn!(from = self.from, user, bytes, "a connection has too many watches or streams open");
+            tracing::warn!(from = self.unsent.from, user, bytes, "a connection has too many watches or streams open");
         }
         Status::resource_exhausted(
             "braid: this connection has reached its limit of watches, keep-alives and lock waits: cancel those that are no longer needed",
         )
+    }
+}
+
+impl ClientPermit {
+    /// The connection.
+    pub fn client(&self) -> &ClientInFlight {
+        &self.client
     }
 }
 
@@ -261,7 +276,7 @@ mod tests {
 
     fn client(budget: &MemoryBudget) -> Arc<ClientInFlight> {
         let config = ProxyConfig { max_in_flight_of_client: 3, ..ProxyConfig::new(ClusterId(1), 1, "p1") };
-        ClientInFlight::new(&config, budget, String::new())
+        ClientInFlight::new(&config, &InFlight::new(budget.clone()), String::new())
     }
 
     #[test]
@@ -321,6 +336,16 @@ mod tests {
         assert!(limit.admit(other_host, Instant::now).await.is_some());
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_proxy_whose_calls_do_not_end_admits_none() {
+        let all = InFlight::new(MemoryBudget::new(1 << 20));
+        let mut calls: Vec<_> = std::iter::from_fn(|| all.begin()).collect();
+        let in_a_second = || Instant::now() + std::time::Duration::from_secs(1);
+        assert!(!all.admits_calls(in_a_second()).await);
+        calls.truncate(1);
+        assert!(all.admits_calls(in_a_second()).await);
+    }
+
     #[test]
     fn connection_is_new_for_its_first_requests() {
         let client = client(&MemoryBudget::default());
@@ -332,7 +357,7 @@ mod tests {
 
     #[test]
     fn calls_are_limited_for_each_connection_and_by_the_budget() {
-        let budget = MemoryBudget::with_total(4 * CALL_BYTES, 1 << 30);
+        let budget = MemoryBudget::with_total(4 * CALL_BYTES, 100 * CALL_BYTES);
         let (all, clients) = (InFlight::new(budget.clone()), [client(&budget), client(&budget)]);
         let calls =
             clients.each_ref().map(|it| std::iter::from_fn(|| it.begin_call(|| false).ok()).collect::<Vec<_>>());

@@ -85,6 +85,7 @@ impl Proxy {
         let seen = Arc::default();
         let heartbeater = Heartbeater::new(Arc::clone(&placement), Arc::clone(&regions), &config);
         let (request_share, in_flight) = (regions.budget().half(), InFlight::new(regions.budget().clone()));
+        tokio::spawn(in_flight.close_unread());
         let admission = admission(&config, Arc::clone(&regions), in_flight.clone());
         let context = Arc::new(ProxyContext {
             regions,

@@ -37,6 +37,17 @@ pub struct SubscriptionSpec {
     pub prev_kv: bool,
 }
 
+/// What a subscription lacks the memory for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WatchShortage {
+    /// Its events, for the moment.
+    Events,
+    /// The events of this revision, which will never fit.
+    Revision(i64),
+    /// Following all regions of its range.
+    Regions,
+}
+
 /// Receives the events of subscriptions: all events of a revision together, in revision order, without gaps. Must not block.
 pub trait EventReceiver: Send + Sync + 'static {
     /// Accepts the moments of `batch` from index `from` on, which is within it. Returns the index of the first one that does not fit, or
@@ -47,9 +58,9 @@ pub trait EventReceiver: Send + Sync + 'static {
     /// room; then this is called again after [`EventSource::resume`].
     fn end(&self, id: SubscriptionId, begin: i64) -> bool;
 
-    /// There is no memory for the events of the subscription. `too_large` is a revision that will never fit. If this returns true, nothing
-    /// is offered until [`EventSource::resume`], and the events are then fetched again.
-    fn lacks_memory(&self, _: SubscriptionId, _too_large: Option<i64>) -> bool {
+    /// There is no memory for the subscription. If this returns true, nothing is offered until [`EventSource::resume`], and the events are
+    /// then fetched again.
+    fn lacks_memory(&self, _: SubscriptionId, _: WatchShortage) -> bool {
         false
     }
 }

@@ -67,10 +67,10 @@ impl ClusterClients {
 
 async fn show(budget: MemoryBudget) {
     metrics::gauge!("braid_request_memory_limit_bytes").set(budget.limit() as f64);
-    metrics::gauge!("braid_client_memory_limit_bytes").set(budget.total() as f64);
     let (held, used) = (metrics::gauge!("braid_request_memory_bytes"), metrics::gauge!("braid_client_memory_bytes"));
     loop {
         held.set(budget.held() as f64);
+        metrics::gauge!("braid_client_memory_limit_bytes").set(budget.total() as f64);
         used.set(budget.used() as f64);
         tokio::time::sleep(SHOW_EVERY).await;
     }

@@ -30,9 +30,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use braid_common::budget::MemoryBudget;
+use braid_common::budget::{MemoryBudget, Overhead, OverheadCharge};
 use braid_host::Host;
 use braid_placement_client::RevisionClient;
+use braid_proto::frozen_text::TOO_MANY_FOLLOWS;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow as FollowOrder, Left, Refusal, WatchFeed, WatchOrder, refusal, watch_order};
@@ -54,8 +55,10 @@ use revision_poll::RevisionPoll;
 pub use advance_frontier::run;
 pub use service::RegionWatchService;
 
-/// Follows of one proxy; more are rejected.
-const SUBSCRIPTIONS_MAX: usize = 1 << 18;
+/// The memory of a follow in the store, without its keys.
+const FOLLOW_BYTES: usize = 500;
+/// The follows of one feed may take this many times the memory that they leave for other proxies and for clients.
+const FEED_SHARE_FACTOR: usize = 4;
 
 /// Sends events and frontiers to all proxies that follow regions of this store.
 pub struct WatchPublisher {
@@ -134,12 +137,22 @@ impl WatchPublisher {
         }
     }
 
+    /// Connects a proxy of another process.
     pub fn connect(self: &Arc<Self>) -> FeedHandle {
+        self.connect_from(false)
+    }
+
+    fn connect_from(self: &Arc<Self>, is_local: bool) -> FeedHandle {
         let feed = ProxyFeed::new(self.next.fetch_add(1, Ordering::Relaxed), self.budget.clone());
         self.feeds.lock().insert(feed.id, Arc::clone(&feed));
         metrics::gauge!("braid_watch_feeds").increment(1.0);
         FeedHandle {
-            connection: Arc::new(FeedConnection { publisher: Arc::clone(self), feed, held: Mutex::default() }),
+            connection: Arc::new(FeedConnection {
+                publisher: Arc::clone(self),
+                feed,
+                is_local,
+                held: Mutex::default(),
+            }),
         }
     }
 
@@ -151,7 +164,7 @@ impl WatchPublisher {
 
     /// Serves a proxy in this process; see [`braid_proto::service::RegionService::follow`].
     pub fn serve_local(self: &Arc<Self>, mut orders: BoxStream<'static, WatchOrder>) -> BoxStream<'static, WatchFeed> {
-        let following = self.connect();
+        let following = self.connect_from(true);
         let obeying = following.clone();
         let obeyed = async move {
             while let Some(order) = orders.next().await {
@@ -184,8 +197,24 @@ pub struct FeedHandle {
 struct FeedConnection {
     publisher: Arc<WatchPublisher>,
     feed: Arc<ProxyFeed>,
+    /// Whether the proxy is in this process. It has then charged its follows to the budget itself.
+    is_local: bool,
     /// The ids of the follows that are [held](RegionRegistry::hold).
     held: Mutex<BTreeSet<u64>>,
+}
+
+impl FeedConnection {
+    /// Charges the follow of `order`. Returns `None` if there is no room.
+    fn pay_for(&self, order: &FollowOrder) -> Option<OverheadCharge> {
+        let budget = &self.publisher.budget;
+        if self.is_local {
+            return Some(budget.take_overhead_anyway(Overhead::Watch, 0));
+        }
+        let own = self.feed.subscriptions.lock().by_id.len() * FOLLOW_BYTES;
+        // Not by the room of the moment, which large requests can take.
+        (own < budget.idle_room().saturating_mul(FEED_SHARE_FACTOR))
+            .then(|| budget.take_overhead_anyway(Overhead::Watch, FOLLOW_BYTES + order.start.len() + order.end.len()))
+    }
 }
 
 impl Drop for FeedConnection {
@@ -202,7 +231,7 @@ impl FeedHandle {
     /// # Errors
     /// The order violates the protocol.
     pub fn handle_request(&self, order: WatchOrder) -> Result<(), BadFeedRequest> {
-        let FeedConnection { publisher, feed, held } = &*self.connection;
+        let FeedConnection { publisher, feed, held, .. } = &*self.connection;
         match order.order.ok_or(BadFeedRequest::Unknown)? {
             watch_order::Order::Follow(order) => self.hold_and_subscribe(order)?,
             watch_order::Order::Unfollow(order) => {
@@ -219,13 +248,13 @@ impl FeedHandle {
 
     /// Begins or rejects a follow, after a hold if its peer is about to serve or to know the leader.
     fn hold_and_subscribe(&self, order: FollowOrder) -> Result<(), BadFeedRequest> {
-        let FeedConnection { publisher, feed, held } = &*self.connection;
+        let FeedConnection { publisher, held, .. } = &*self.connection;
         let (region, epoch) = (RegionId(order.region_id), order.epoch.unwrap_or_default());
         let (awaited, bytes) =
             (AwaitedLeader { region, epoch, waits_for_merge: true }, order.start.len() + order.end.len());
         let regions = publisher.regions.get().and_then(Weak::upgrade);
         let Some(hold) = regions.and_then(|regions| regions.hold(awaited, bytes, Duration::MAX)) else {
-            return subscribe(publisher, feed, order);
+            return subscribe(&self.connection, order);
         };
         if !held.lock().insert(order.id) {
             return Err(BadFeedRequest::DuplicateId(order.id));
@@ -237,7 +266,7 @@ impl FeedHandle {
             // Locked throughout, so that an order to unfollow finds the follow either here or in the feed.
             let mut held = connection.held.lock();
             if held.remove(&order.id)
-                && let Err(bad) = subscribe(&connection.publisher, &connection.feed, order)
+                && let Err(bad) = subscribe(&connection, order)
             {
                 tracing::warn!(%bad, "a proxy violates the watch protocol");
                 connection.feed.close();
@@ -264,7 +293,8 @@ fn wake(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, revision: i64) {
     publisher.poll_revision(revision, false);
 }
 
-fn subscribe(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, order: FollowOrder) -> Result<(), BadFeedRequest> {
+fn subscribe(connection: &FeedConnection, order: FollowOrder) -> Result<(), BadFeedRequest> {
+    let FeedConnection { publisher, feed, .. } = connection;
     let left = |refusal, compacted| feed.push_left(Left { id: order.id, refusal, compacted, next_revision: 0 });
     let Some(region) = publisher.region(order.region_id) else {
         left(Some(publisher.missing(order.region_id)), 0);
@@ -285,6 +315,10 @@ fn subscribe(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, order: Foll
         left(None, floor);
         return Ok(());
     }
+    let Some(charge) = connection.pay_for(&order) else {
+        left(Some(busy(TOO_MANY_FOLLOWS)), 0);
+        return Ok(());
+    };
     let subscription = Arc::new(RangeSubscription {
         feed: Arc::clone(feed),
         id: order.id,
@@ -296,10 +330,9 @@ fn subscribe(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, order: Foll
         prev_kv: order.prev_kv,
         since: AtomicU64::new(0),
         handover: CatchUpHandover::new(order.after),
+        _charge: charge,
     });
-    if !join(feed, &region, &subscription)? {
-        return Ok(());
-    }
+    join(feed, &region, &subscription)?;
     region.subscriptions().lock().add(Arc::clone(&subscription));
     // When this peer stops leading, all follows on the region's list are ended. This one may have been added too late for that.
     let still = region.serving_term(asked).and_then(|led| if led == term { Ok(()) } else { Err(region.not_leader()) });
@@ -315,24 +348,16 @@ fn subscribe(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, order: Foll
     Ok(())
 }
 
-/// Adds a follow to its feed, and tells the proxy. False: the feed has too many, and the follow was rejected.
+/// Adds a follow to its feed, and tells the proxy.
 fn join(
     feed: &Arc<ProxyFeed>,
     region: &Arc<RegionPeer>,
     subscription: &Arc<RangeSubscription>,
-) -> Result<bool, BadFeedRequest> {
+) -> Result<(), BadFeedRequest> {
     // Under one lock, because no frontier that covers the region may come between the two.
     let mut follows = feed.subscriptions.lock();
     if follows.by_id.contains_key(&subscription.id) {
         return Err(BadFeedRequest::DuplicateId(subscription.id));
-    }
-    if follows.by_id.len() >= SUBSCRIPTIONS_MAX {
-        feed.push_left(Left {
-            id: subscription.id,
-            refusal: Some(busy("the proxy has too many watch subscriptions")),
-            ..Left::default()
-        });
-        return Ok(false);
     }
     follows.add(subscription);
     region.mark_dirty();
@@ -340,7 +365,7 @@ fn join(
     follows.last_frontier = None;
     metrics::gauge!("braid_watch_follows").increment(1.0);
     feed.push_joined(subscription);
-    Ok(true)
+    Ok(())
 }
 
 /// The term in which this peer leads the region, if the region can be followed as requested.
@@ -371,6 +396,19 @@ mod tests {
 
     use super::*;
     use crate::tests::{TestStore, until};
+
+    #[tokio::test]
+    async fn follows_of_other_processes_are_charged_and_rejected_without_room() {
+        let store = TestStore::open(1);
+        let (publisher, order) = (store.regions.publisher(), FollowOrder::default());
+        let [remote, local] = [false, true].map(|is_local| publisher.connect_from(is_local).connection);
+        let charged = || [&remote, &local].map(|connection| connection.pay_for(&order).map(|charge| charge.bytes()));
+        assert_eq!(charged(), [Some(FOLLOW_BYTES), Some(0)]);
+        let _clients = publisher.budget.take_overhead_anyway(Overhead::Watch, publisher.budget.total());
+        assert_eq!(charged(), [None, Some(0)]);
+        drop((remote, local));
+        store.close().await;
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn elected_leader_that_does_not_serve_yet_is_busy() {

@@ -5,6 +5,7 @@ mod disk_space;
 mod full_disk;
 mod long_names;
 mod memory;
+mod memory_pressure;
 mod os_limits;
 mod overload;
 mod quotas;

@@ -16,13 +16,16 @@
 //! What cannot be rejected any more, such as the response to a write, is [counted anyway](MemoryBudget::take_anyway). Others are then rejected
 //! sooner.
 //!
+//! Charges are estimates, and the process needs memory for other things too. So the total [shrinks](MemoryBudget::set_free) to what is really
+//! left, and all ceilings with it.
+//!
 //! A request that finds no room after it has begun gets a [shortage](MemoryBudget::shortage), and its proxy repeats it.
 
 mod overhead;
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::TxnResponse;
@@ -49,6 +52,8 @@ pub const WRITE_COPIES: usize = 4;
 const STEP_BYTES: usize = 16 << 10;
 /// Keys share a charge until they have this size. So a response that is sent gives its memory back part by part.
 const GROUP_BYTES: usize = 64 << 10;
+/// The total never shrinks below its full size divided by this, so that small requests go on.
+const TOTAL_MIN_SHARE: usize = 8;
 /// The time between two checks of a request that waits. Waking it would make every release more expensive.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -58,9 +63,15 @@ pub struct MemoryBudget(Arc<BudgetState>);
 
 #[derive(Debug)]
 struct BudgetState {
-    total: usize,
+    total_max: usize,
+    /// The total as far as the process has memory for it.
+    total: AtomicUsize,
+    /// Whether the process has hardly any memory left.
+    is_heap_full: AtomicBool,
     limit: usize,
     held: AtomicUsize,
+    /// How often request data has found no room.
+    shortages: AtomicUsize,
     /// The bytes of each kind of [`Overhead`].
     overhead: [AtomicUsize; Overhead::COUNT],
     /// Set for the [half](MemoryBudget::half) of another budget.
@@ -116,14 +127,28 @@ impl MemoryBudget {
         Self::of(self.limit() / 2, self.total() / 2, Some(self.clone()))
     }
 
-    fn of(limit: usize, total: usize, whole: Option<Self>) -> Self {
-        let (held, overhead, writes) = Default::default();
-        Self(Arc::new(BudgetState { total, limit, held, overhead, whole, writes }))
+    fn of(limit: usize, total_max: usize, whole: Option<Self>) -> Self {
+        let (total, (is_heap_full, held, shortages, overhead, writes)) = (total_max.into(), Default::default());
+        Self(Arc::new(BudgetState { total_max, total, is_heap_full, limit, held, shortages, overhead, whole, writes }))
     }
 
-    /// The most that request data and overhead may take together.
+    /// The most that request data and overhead may take together now.
     pub fn total(&self) -> usize {
-        self.0.total
+        self.0.total.load(Ordering::Relaxed)
+    }
+
+    /// Records that the heap may still grow by `free` bytes, which is negative if it is too large. The total then allows no more than that
+    /// beyond what is counted now.
+    pub fn set_free(&self, free: isize) {
+        let total_min = self.0.total_max / TOTAL_MIN_SHARE;
+        let total = self.used().saturating_add_signed(free).clamp(total_min, self.0.total_max);
+        self.0.total.store(total, Ordering::Relaxed);
+        self.0.is_heap_full.store(free < 0 || total < self.0.total_max && free < total_min as isize, Ordering::Relaxed);
+    }
+
+    /// How often request data has found no room so far.
+    pub fn shortages(&self) -> usize {
+        self.0.shortages.load(Ordering::Relaxed)
     }
 
     /// The most that request data may take: `--request-memory-bytes`.
@@ -136,9 +161,9 @@ impl MemoryBudget {
         self.0.held.load(Ordering::Relaxed)
     }
 
-    /// Whether more than half of the available memory is held. Queues that only serve speed stay short then.
+    /// Whether more than half of the available memory is held, or the heap is nearly full. Queues that only serve speed stay short then.
     pub fn is_tight(&self) -> bool {
-        self.held() > self.available() / 2
+        self.0.is_heap_full.load(Ordering::Relaxed) || self.held() > self.available() / 2
     }
 
     /// Whether a request may go on to hold `bytes` that are counted already.
@@ -245,6 +270,7 @@ impl MemoryBudget {
         } else if bytes > charge.bytes {
             let add = |held: usize| held.checked_add(bytes - charge.bytes).filter(|held| *held <= ceiling);
             if self.0.held.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
+                self.0.shortages.fetch_add(1, Ordering::Relaxed);
                 return false;
             }
             charge.budget.get_or_insert_with(|| self.clone());
@@ -440,6 +466,22 @@ mod tests {
         assert_eq!(budget.held(), MIB);
         drop(response);
         assert_eq!(budget.held(), 0);
+    }
+
+    #[test]
+    fn the_budget_follows_the_free_memory_and_keeps_room_for_small_requests() {
+        let budget = MemoryBudget::new(128 * MIB);
+        let _watches = budget.take_overhead_anyway(Overhead::Watch, 100 * MIB);
+        budget.set_free(500 * MIB as isize);
+        assert_eq!((budget.total(), budget.is_tight()), (240 * MIB, false));
+        budget.set_free(50 * MIB as isize);
+        assert_eq!((budget.available(), budget.idle_room(), budget.is_tight()), (40 * MIB, 20 * MIB, false));
+        budget.set_free(-200 * MIB as isize);
+        assert_eq!((budget.available(), budget.idle_room(), budget.is_tight()), (4 * MIB, 0, true));
+        assert!(budget.try_take(4 * MIB).is_none() && budget.shortages() == 1);
+        assert!(budget.try_take(SMALL_BYTES).is_some() && budget.room(Overhead::Call) >= MIB);
+        budget.set_free(500 * MIB as isize);
+        assert!(budget.try_take(100 * MIB).is_some() && !budget.is_tight());
     }
 
     #[test]

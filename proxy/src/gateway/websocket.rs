@@ -223,7 +223,11 @@ mod tests {
     #[tokio::test]
     async fn an_unfinished_message_is_charged_and_ends_its_connection_without_memory() {
         let budget = MemoryBudget::new(1 << 20);
-        let client = ClientInFlight::new(&ProxyConfig::new(ClusterId(1), 1, "p1"), &budget, String::new());
+        let client = ClientInFlight::new(
+            &ProxyConfig::new(ClusterId(1), 1, "p1"),
+            &crate::in_flight::InFlight::new(budget.clone()),
+            String::new(),
+        );
         let (mut reader, mut half) = (ChargedReader::new(repeat(0), client), vec![0; 512 << 10]);
         for _ in 0..3 {
             reader.buffered.store(0, Ordering::Relaxed);

@@ -274,11 +274,6 @@ impl MeasuredCall {
         self.begun
     }
 
-    /// When its client stops waiting.
-    pub fn deadline(&self) -> Option<Instant> {
-        self.begun.checked_add(self.timeout?)
-    }
-
     /// Whether it is the work of an application, rather than that of an operator.
     pub fn is_load(&self) -> bool {
         self.all.methods[self.method].is_load

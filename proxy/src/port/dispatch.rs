@@ -115,7 +115,7 @@ type PendingResponse = Pin<Box<dyn Future<Output = Result<Response<Body>, Infall
 impl ClientService {
     /// Sends KV calls to `kv`, Lease calls to `lease`, and everything else to `rest`, within the limits.
     pub fn new(kv: Arc<KvService>, lease: LeaseServer<LeaseService>, rest: Router, context: Arc<ProxyContext>) -> Self {
-        let client = ClientInFlight::new(&context.config, context.budget(), String::new());
+        let client = ClientInFlight::new(&context.config, &context.in_flight, String::new());
         let call_metrics = Arc::new(CallMetrics::new().with_series(context.config.record_requests));
         let turns = Arc::new(Semaphore::new(Handle::current().metrics().num_workers()));
         let (connections, keepalive) =
@@ -172,7 +172,7 @@ impl ClientService {
         let meter = self.services.context.requests.meter(&from);
         Self {
             remote: RemoteCaller { address: from.as_str().into(), ..RemoteCaller::default() },
-            client: ClientInFlight::new(&self.services.context.config, self.services.context.budget(), from),
+            client: ClientInFlight::new(&self.services.context.config, &self.services.context.in_flight, from),
             meter,
             ..self.clone()
         }
@@ -217,7 +217,9 @@ impl ClientService {
             (&self.services.context, self.call_metrics.start(request.uri().path(), request.headers()));
         let permit = match counted.is_mostly_idle() {
             true if self.is_only_for_short_calls => {
-                self.client.expiry.close_connection();
+                let from = &self.client.unsent.from;
+                tracing::warn!(from, "closed a connection beyond the connection limit, because it opened a stream");
+                self.client.unsent.close();
                 Err(limits_reached::too_many(ClientBound::Connections))
             }
             true => self.client.begin_stream(),
@@ -477,21 +479,14 @@ impl Future for ClientServiceFuture {
     type Output = Result<Response<Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { call, recording, record, origin, response: answer } = &mut *self;
+        let Self { recording, record, origin, response: answer, .. } = &mut *self;
         let poll = || audit::enter(record, || answer.as_mut().poll(context));
         let mut answer = large_response::written(ready!(recording.enter(|| CallOrigin::enter(origin, poll)))?);
-        if let Some(origin) = origin
-            && let Some(response) = origin.response.take()
-        {
-            let deadline = call.as_ref().filter(|_| response.should_expire()).and_then(|call| call.counted.deadline());
-            answer = answer.map(|body| match deadline {
-                Some(deadline) => origin.client.expiry.add(body, Some(response), deadline),
-                None => response.attach(body),
-            });
-        }
         let Some(DispatchedCall { counted, permit, slow }) = self.call.take() else {
             return Poll::Ready(Ok(answer));
         };
+        let unsent = self.origin.as_mut().and_then(|origin| origin.response.take());
+        let unsent = unsent.or_else(|| Some(permit.as_ref()?.client().unsent.add(0, false)));
         make_retryable(&counted, answer.headers_mut());
         if let Some(limit) = slow.filter(|_| !counted.streams()) {
             log_if_slow(counted.name(), counted.took(), limit);
@@ -506,8 +501,6 @@ impl Future for ClientServiceFuture {
             Some(code) => counted.end(code),
             None if counted.streams() => {
                 let sent = counted.sent();
-                let expiry = self.origin.as_ref().map(|origin| Arc::clone(&origin.client.expiry));
-                let deadline = counted.deadline();
                 answer = answer.map(|body| {
                     let body = MessageCounter::new(body, sent);
                     Body::new(CountedStreamBody {
@@ -517,12 +510,13 @@ impl Future for ClientServiceFuture {
                         _permit: permit,
                     })
                 });
-                if let Some((expiry, deadline)) = expiry.zip(deadline) {
-                    answer = answer.map(|body| expiry.add(body, None, deadline));
-                }
             }
             // A unary call that has begun its response has succeeded.
             None => counted.end(Code::Ok),
+        }
+        if let Some(unsent) = unsent {
+            let queue = answer.extensions_mut().remove();
+            answer = answer.map(|body| unsent.attach(body, queue));
         }
         Poll::Ready(Ok(answer))
     }

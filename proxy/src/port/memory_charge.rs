@@ -20,6 +20,7 @@ use tonic::Status;
 use tower::{BoxError, Service};
 
 use crate::context::ProxyContext;
+use crate::in_flight::unsent::SharedQueue;
 use crate::metrics::message_counter::GrpcPrefixScanner;
 
 /// A restore limits its parts itself, and could not go on after a refusal.
@@ -53,9 +54,13 @@ where
         })
     };
     let response = service.call(request.map(receiving));
-    Box::pin(
-        async move { Ok(response.await?.map(|body| tonic::body::Body::new(ChargedResponseBody { body, budget }))) },
-    )
+    Box::pin(async move {
+        let response = response.await?;
+        Ok(match response.extensions().get::<SharedQueue>() {
+            Some(_) => response.map(tonic::body::Body::new),
+            None => response.map(|body| tonic::body::Body::new(ChargedResponseBody { body, budget })),
+        })
+    })
 }
 
 /// The body of a request.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_world::cpu_saturation;
-use futures::future::{Aborted, abortable};
+use futures::future::abortable;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
@@ -150,16 +150,15 @@ pub async fn serve_client(
     ));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), client_service);
     let connection = budget.clone().run(watcher.watch(connection), || executor.take_caught_up());
+    let connection = async {
+        let ended = cpu_saturation::metered(std::pin::pin!(executor.clone().run(&turns, connection))).await;
+        if let Err(error) = ended {
+            tracing::debug!(%error, "connection failed");
+        }
+        budget.run(next.run(), || true).await;
+    };
     let (connection, close) = abortable(connection);
-    client.expiry.set_connection(close);
-    let ended = cpu_saturation::metered(std::pin::pin!(executor.clone().run(&turns, connection))).await;
-    match ended {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "connection failed"),
-        Err(Aborted) => tracing::warn!(
-            from = client.from,
-            "closed a connection with overdue, unread responses, or with a stream beyond the connection limit"
-        ),
-    }
-    budget.run(next.run(), || true).await;
+    client.unsent.set_close(close);
+    // The code that closes a connection logs why.
+    _ = connection.await;
 }

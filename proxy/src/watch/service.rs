@@ -43,7 +43,7 @@ use crate::config::ProxyConfig;
 use crate::context::ProxyContext;
 use crate::heartbeat::closure::Closure;
 use crate::in_flight::ClientInFlight;
-use body::{WatchBodies, WatchBody};
+use body::WatchBody;
 use stream::{WatchStream, WatchStreamGauges};
 
 /// The path of the Watch service's only method.
@@ -130,11 +130,10 @@ struct WatchServiceContext {
     names: Arc<AtomicU64>,
     gauges: WatchStreamGauges,
     memory: SessionResources,
-    streams: Arc<WatchBodies>,
 }
 
 impl WatchService {
-    /// A service with events from `source`. Its streams end when `stopped` becomes true. Must be called inside a tokio runtime.
+    /// A service with events from `source`. Its streams end when `stopped` becomes true.
     pub fn new(
         source: Arc<dyn EventSource>,
         outside: Arc<dyn WatchCluster>,
@@ -145,18 +144,8 @@ impl WatchService {
         let names = Arc::new(AtomicU64::new(1));
         let gauges = WatchStreamGauges::default();
         stream_metrics::register();
-        let streams = WatchBodies::start(budget.clone());
         let memory = SessionResources { budget, client: None };
-        Self(Arc::new(WatchServiceContext {
-            source,
-            cluster: outside,
-            settings,
-            stopped,
-            names,
-            gauges,
-            memory,
-            streams,
-        }))
+        Self(Arc::new(WatchServiceContext { source, cluster: outside, settings, stopped, names, gauges, memory }))
     }
 
     /// The service of the proxy with this `context`. Must be called inside a tokio runtime.
@@ -217,6 +206,7 @@ where
             let mut grpc = grpc.apply_max_message_size_config(Some(receive_bytes_max), None);
             let mut response = grpc.streaming(WatchMethod(service), request).await;
             if let Some(responses) = response.extensions_mut().remove::<WatchBody>() {
+                response.extensions_mut().insert(responses.queue());
                 *response.body_mut() = Body::new(responses);
             }
             Ok(response)
@@ -235,9 +225,9 @@ impl StreamingService<WatchRequest> for WatchMethod {
     fn call(&mut self, request: tonic::Request<Streaming<WatchRequest>>) -> Self::Future {
         let service = self.0.clone();
         Box::pin(async move {
-            let (streams, mut response) =
-                (Arc::clone(&service.0.streams), tonic::Response::new(futures::stream::empty()));
-            response.extensions_mut().insert(streams.add(service.open(request).await?));
+            let (budget, mut response) =
+                (service.0.memory.budget.clone(), tonic::Response::new(futures::stream::empty()));
+            response.extensions_mut().insert(WatchBody::new(service.open(request).await?, budget));
             Ok(response)
         })
     }

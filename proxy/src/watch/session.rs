@@ -48,7 +48,7 @@ use rustc_hash::FxHashMap;
 
 use super::batch::{EventBatch, EventFilter};
 use super::wire::WatchWireResponse;
-use super::{SubscriptionId, SubscriptionSpec};
+use super::{SubscriptionId, SubscriptionSpec, WatchShortage};
 use crate::auth::watch_authorizer::WatchAuthorizer;
 use crate::in_flight::{ClientInFlight, ClientPermit};
 use outbox::{PILE, REVISIONS_MAX, WatchDelivery, WatchOutbox};
@@ -66,6 +66,9 @@ const TOO_MANY: &str = "braid: not enough memory for another watch: cancel those
 /// The reason for ending a watch whose next revision cannot be held.
 const TOO_LARGE: &str = "braid: not enough memory for the events of the next revision: list the keys in pages and watch from \
                          there, watch without prev_kv, or give the server more memory";
+/// The reason for ending a watch whose regions cannot all be followed.
+const TOO_WIDE: &str = "braid: not enough memory to watch all regions of this range: cancel watches that are no longer needed, let \
+                        clients watch the same prefix, or give the servers more memory";
 /// Pause before watches that have found no memory are resumed.
 const BACKOFF: Backoff = Backoff::from_millis(50, 2_000);
 /// The store's revision is never lower.
@@ -338,7 +341,7 @@ impl WatchSession {
             }
             let bytes = self.outbox.bytes() + events.bytes.len();
             if events.events > 0 && self.memory.as_ref().is_some_and(|memory| !memory.budget.allows(bytes)) {
-                self.lacks_memory(subscription, None);
+                self.lacks_memory(subscription, WatchShortage::Events);
                 return at;
             }
             self.pauses = 0;
@@ -380,10 +383,16 @@ impl WatchSession {
         true
     }
 
-    /// There is no memory for the events of a watch. It is resumed after a pause, unless it needs the revision that is `too_large`.
-    pub fn lacks_memory(&mut self, subscription: SubscriptionId, too_large: Option<i64>) {
+    /// There is no memory for a watch. It is resumed after a pause, unless waiting would not help.
+    pub fn lacks_memory(&mut self, subscription: SubscriptionId, shortage: WatchShortage) {
         let Some(watch) = self.watches.get(&subscription) else { return };
-        if let Some(revision) = too_large.filter(|revision| *revision > watch.done) {
+        if shortage == WatchShortage::Regions {
+            limits_reached::record_rejection(ClientBound::Resting);
+            return self.end_for(subscription, TOO_WIDE, Some(watch.start.max(watch.done + 1)));
+        }
+        if let WatchShortage::Revision(revision) = shortage
+            && revision > watch.done
+        {
             if revision < watch.start {
                 self.effects.push(SessionEffect::Unsubscribe(subscription));
                 return self.subscribe_again(subscription, revision + 1);

@@ -20,7 +20,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::batch::EventBatch;
 use super::hub::WatchHub;
 use super::merge::MergerLimits;
-use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay};
+use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay, WatchShortage};
 use crate::auth::Auth;
 
 /// Interval for checking which regions delay watches.
@@ -174,8 +174,8 @@ impl EventReceiver for IndexedReceiver {
         self.receiver.end(id, begin)
     }
 
-    fn lacks_memory(&self, id: SubscriptionId, too_large: Option<i64>) -> bool {
-        self.receiver.lacks_memory(id, too_large)
+    fn lacks_memory(&self, id: SubscriptionId, shortage: WatchShortage) -> bool {
+        self.receiver.lacks_memory(id, shortage)
     }
 }
 

@@ -83,7 +83,8 @@ pub async fn run(
         progress,
         last: None,
     };
-    page_by_page(&subscription, is_short, past, CatchUpScan::read_on).await;
+    // Boxed, because the task would have room for several copies, and a hundred thousand follows can wait for their turns.
+    page_by_page(&subscription, is_short, Box::new(past), |past| past.read_on()).await;
     publisher.request_flush();
 }
 
@@ -116,7 +117,7 @@ async fn page_by_page<P: Send + 'static>(
             turn = turns.acquire().await.ok();
         }
         // With the turn, so that only a few pages can exceed the room.
-        if !subscription.feed.wait_for_room(|| !subscription.is_gone()).await {
+        if !Box::pin(subscription.feed.wait_for_room(|| !subscription.is_gone())).await {
             return;
         }
         let read = world::off_thread(move || {

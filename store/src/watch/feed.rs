@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_common::budget::{MemoryBudget, MemoryCharge, SMALL_BYTES};
+use braid_common::budget::{MemoryBudget, MemoryCharge, OverheadCharge, SMALL_BYTES};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{FeedMessage, Joined, Left, Refusal, RegionEvents, StoreFrontier, feed_message};
@@ -124,6 +124,7 @@ pub struct RangeSubscription {
     pub since: AtomicU64,
     /// How far the follow has caught up.
     pub handover: CatchUpHandover<RegionEvents>,
+    pub _charge: OverheadCharge,
 }
 
 /// Identifies a follow in the whole store: the id of its feed, and its own.
@@ -426,6 +427,7 @@ impl RangeSubscription {
             prev_kv: false,
             since: AtomicU64::new(0),
             handover: CatchUpHandover::new(0),
+            _charge: feed.budget.take_overhead_anyway(braid_common::budget::Overhead::Watch, 0),
         })
     }
 

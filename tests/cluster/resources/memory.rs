@@ -191,12 +191,12 @@ async fn watches_and_unread_responses_count_against_the_budget() {
     let url = &cluster.endpoints[0];
     cases!(
         watches_with_long_keys_are_paid_for(url).await,
-        a_response_that_is_not_read_stays_counted_and_small_requests_go_on(url).await,
+        a_response_that_is_read_slowly_stays_counted_and_small_requests_go_on(url).await,
         a_client_that_does_not_read_leaves_memory_for_others(url).await,
     );
 }
 
-async fn a_response_that_is_not_read_stays_counted_and_small_requests_go_on(url: &str) {
+async fn a_response_that_is_read_slowly_stays_counted_and_small_requests_go_on(url: &str) {
     let mut kv = client(url).await;
     fill(&mut kv).await;
     let asked = serde_json::json!({ "key": STANDARD.encode(key(0)), "range_end": STANDARD.encode(key(54)) });
@@ -204,20 +204,30 @@ async fn a_response_that_is_not_read_stays_counted_and_small_requests_go_on(url:
     // Its beginning, so that the store has read all of it.
     unread.read_exact(&mut [0; 8]).expect("an answer");
 
+    // About 600 KB a second, until `hurry` is dropped.
+    let (hurry, pause) = std::sync::mpsc::channel::<()>();
+    let reader = std::thread::spawn(move || {
+        let mut answer = Vec::new();
+        while (&mut unread).take(64 << 10).read_to_end(&mut answer).expect("it stays connected") > 0 {
+            _ = pause.recv_timeout(std::time::Duration::from_millis(100));
+        }
+        String::from_utf8(answer).expect("text")
+    });
+
     let waiting = tokio::spawn({
         let mut kv = kv.clone();
         async move { kv.range(first(8)).await }
     });
-    rejected(kv.put(put("large".to_owned(), 1 << 20)).await);
-    let mut answer = String::new();
     let large = serde_json::json!({ "key": STANDARD.encode("large"), "value": STANDARD.encode(vec![7; 1 << 20]) });
-    post(url, "/v3/kv/put", &large).read_to_string(&mut answer).expect("an answer");
+    let (mut posted, mut answer) = (post(url, "/v3/kv/put", &large), String::new());
+    rejected(kv.put(put("large".to_owned(), 1 << 20)).await);
+    posted.read_to_string(&mut answer).expect("an answer");
     assert!(answer.contains(" 429 ") && answer.contains("not enough memory"), "{answer}");
     kv.put(put("small".to_owned(), 20_000)).await.expect("acknowledged");
     assert_eq!(kv.range(range("large", "z")).await.expect("served").into_inner().count, 1);
 
-    answer.clear();
-    unread.read_to_string(&mut answer).expect("the rest");
+    drop(hurry);
+    let answer = reader.join().expect("no panic");
     let answer: serde_json::Value =
         serde_json::from_str(answer.split_once("\r\n\r\n").expect("a body").1).expect("JSON");
     assert_eq!(answer["responses"][0]["response_range"]["kvs"].as_array().map(Vec::len), Some(54));
@@ -233,7 +243,7 @@ async fn watches_that_are_not_read_give_their_memory_to_others() {
     let mut kv = client(url).await;
     let start = fill(&mut kv).await;
     let mut unread = join_all((0..24).map(|later| watch(url, start + later, false))).await;
-    // Streams are ended only while over half of the budget is held, and how much these hold depends on timing.
+    // Connections are closed only while over half of the budget is held, and how much these hold depends on timing.
     let has_ended_unless_tight = || match metric(url, REJECTED) {
         Some(_) => Some(true),
         None => (metric(url, HELD)? <= f64::from(8 << 20)).then_some(false),
@@ -251,7 +261,7 @@ async fn watches_that_are_not_read_give_their_memory_to_others() {
     assert!(revisions[0] == start && revisions.is_sorted_by(|a, b| a < b), "{revisions:?}");
     let ends = unread.into_iter().map(|responses| responses.filter_map(async |response| response.err()).boxed());
     let end = stream::select_all(ends).next().await.expect("one has ended");
-    assert!(matches!(end.code(), Code::Unavailable | Code::Internal), "etcd's clients watch again: {end}");
+    assert!(std::error::Error::source(&end).is_some(), "the connection is lost, so etcd's clients watch again: {end}");
 }
 
 async fn a_revision_that_is_too_large_ends_only_the_watches_that_need_all_of_it(url: &str) {

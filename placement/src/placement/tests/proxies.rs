@@ -226,7 +226,10 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
     let leaking_client = "10.0.0.7:4711".to_owned();
     group.proxy_beat(ProxyHeartbeatRequest { bounds_reached: crowded, leaking_client, ..proxy(51) }).await;
     group.proxy_beat(ProxyHeartbeatRequest { drops_audit_records: true, ..proxy(53) }).await;
+    let (bounds_reached, slowest_reader) = (vec![ClientBound::Memory.into()], "10.0.0.8:4712".to_owned());
+    group.proxy_beat(ProxyHeartbeatRequest { bounds_reached, slowest_reader, ..proxy(54) }).await;
     let found = findings().await;
+    assert_eq!(about(&found, "the client at 10.0.0.8:4712 has left the most responses unread"), 1, "{found:?}");
     assert_eq!((about(&found, "x53 has dropped audit records"), about(&found, "audit")), (1, 1), "{found:?}");
     assert_eq!(about(&found, "check 10.0.0.7:4711 for a leak"), 1, "{found:?}");
     assert_eq!(

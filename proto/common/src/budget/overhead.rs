@@ -6,7 +6,7 @@
 //! |---|---|
 //! | Connections, streams and watches together, the *idle* kinds | Four fifths of the total |
 //! | Request data | [`MemoryBudget::available`]: its limit, or what the overhead leaves if that is less |
-//! | Calls | As much as is available for request data |
+//! | Calls | As much as is available for request data, and always a thirtieth of the total |
 //! | Messages | Five eighths of that |
 //!
 //! Calls and messages wait for request data. Their ceilings fall as they grow, so they can never hold all the memory that they wait for.
@@ -17,6 +17,8 @@ use super::{MemoryBudget, SMALL_BYTES};
 
 /// Request data leaves the total divided by this free, so that new calls and connections are accepted beside large requests.
 const HEADROOM_SHARE: usize = 15;
+/// The total divided by this is only for calls. They get it even if responses and buffers, which cannot be refused, have exceeded the total.
+const CALL_RESERVE_SHARE: usize = 2 * HEADROOM_SHARE;
 
 /// What an [`OverheadCharge`] pays for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +85,12 @@ impl MemoryBudget {
             Overhead::Call => self.available().saturating_sub(self.overhead(kind)),
             Overhead::Message => (self.available() / 8 * 5).saturating_sub(self.overhead(kind)),
         };
-        below_ceiling.min(self.total().saturating_sub(self.all_overhead() + self.held().min(self.limit())))
+        let free = self.total().saturating_sub(self.all_overhead() + self.held().min(self.limit()));
+        let reserved = (self.total() / CALL_RESERVE_SHARE).saturating_sub(self.overhead(Overhead::Call));
+        match kind {
+            Overhead::Call => below_ceiling.min(free).max(reserved),
+            _ => below_ceiling.min(free.saturating_sub(reserved)),
+        }
     }
 
     /// Takes `bytes` of `kind`, if there is room. A charge above [`SMALL_BYTES`] leaves an eighth of the ceiling to smaller ones. Concurrent
@@ -175,6 +182,8 @@ mod tests {
         let budget = MemoryBudget::new(16 * MIB);
         let _connections = budget.take_overhead_anyway(Overhead::Connection, 20 * MIB);
         let _data = fill(&budget, None);
-        assert_eq!([Overhead::Call, Overhead::Connection].map(|kind| budget.room(kind)), [2 * MIB; 2]);
+        assert_eq!([Overhead::Call, Overhead::Connection].map(|kind| budget.room(kind)), [2 * MIB, MIB]);
+        let _unread = budget.take_anyway(budget.total());
+        assert_eq!([Overhead::Call, Overhead::Connection].map(|kind| budget.room(kind)), [MIB, 0]);
     }
 }

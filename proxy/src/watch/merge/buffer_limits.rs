@@ -13,6 +13,7 @@
 use super::range_pieces::{PieceLocation, WatchedPiece};
 use super::watcher_group::{GroupSubscriber, WatcherGroup};
 use super::{EventMerger, MergerEffect, MergerLimits, leave};
+use crate::watch::WatchShortage;
 
 /// What all groups hold together.
 #[derive(Default)]
@@ -122,15 +123,27 @@ impl EventMerger {
             let too_large =
                 self.groups.get(&name).filter(|group| size(group) > most).and_then(WatcherGroup::first_waiting);
             if too_large.is_some() || *goes_on.get_or_insert(name) != name {
-                self.give_up_group(name, too_large);
+                self.give_up_group(name, too_large.map_or(WatchShortage::Events, WatchShortage::Revision));
             }
         }
     }
 
-    fn give_up_group(&mut self, name: u64, too_large: Option<i64>) {
+    /// The number of pieces beyond the first of each group, for which no watch has paid.
+    pub fn extra_pieces(&self) -> usize {
+        self.pieces.len().saturating_sub(self.groups.len())
+    }
+
+    /// There is no memory to divide `piece` among its regions. Ends the watches of its group, unless the group was divided before: then
+    /// the piece may be divided anyway, and the result is false.
+    pub fn refuse_regions(&mut self, piece: u64) -> bool {
+        let whole = self.find(piece).filter(|(name, _)| self.groups[name].tiling.pieces().len() == 1);
+        whole.inspect(|(name, _)| self.give_up_group(*name, WatchShortage::Regions)).is_some()
+    }
+
+    pub(super) fn give_up_group(&mut self, name: u64, shortage: WatchShortage) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let (range, prev_kv, delivered) = (group.range.clone(), group.prev_kv, group.frontier);
-        let leaves = |member: &mut GroupSubscriber| member.receiver.lacks_memory(member.id, too_large);
+        let leaves = |member: &mut GroupSubscriber| member.receiver.lacks_memory(member.id, shortage);
         for mut member in group.members.extract_if(.., leaves).collect::<Vec<_>>() {
             if !member.behind {
                 member.next = member.next.max(delivered + 1);

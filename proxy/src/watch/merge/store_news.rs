@@ -1,13 +1,19 @@
 //! What the merge does with the news of a store: follows that begin and end, events, frontiers, and the end of the connection.
 
+use braid_proto::frozen_text::TOO_MANY_FOLLOWS;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{RegionEvents, StoreFrontier};
+use braid_proto::pb::refusal::Reason;
+use braid_proto::pb::{Refusal, RegionEvents, StoreFrontier};
 use braid_world::sabotage;
 
 use super::range_pieces::PieceLocation;
 use super::watcher_group::{GroupSubscriber, WatcherGroup};
 use super::{EventMerger, MergerEffect, RelocateReason};
-use crate::watch::WatchDelayReason;
+use crate::watch::{WatchDelayReason, WatchShortage};
+
+/// After this many attempts to follow a store that has no memory for it, the watches of a group end. The attempts take about ten seconds, in
+/// which the store's process can close the connections of clients that do not read.
+pub(super) const FULL_STORE_ATTEMPTS: u32 = 40;
 
 impl EventMerger {
     /// A store has started to send events for a follow. It has already sent everything up to `frontier`.
@@ -50,6 +56,11 @@ impl EventMerger {
         let Some((name, index)) = self.find(id) else { return };
         let piece = &self.groups[&name].tiling.pieces()[index];
         if piece.place.store() == Some(store) {
+            let is_store_full = matches!(&trouble, RelocateReason::Rejected(_, Refusal { reason: Some(Reason::Busy(busy)) })
+                if busy.what == TOO_MANY_FOLLOWS);
+            if is_store_full && piece.attempt >= FULL_STORE_ATTEMPTS {
+                return self.give_up_group(name, WatchShortage::Regions);
+            }
             self.leader_searches.on_left(piece.silence.region, &trouble);
             self.place_again(name, index, trouble);
         }

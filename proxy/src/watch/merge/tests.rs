@@ -9,6 +9,7 @@ mod paced_delivery;
 mod private_groups;
 mod progress;
 mod random;
+mod shortages;
 
 use std::sync::Arc;
 

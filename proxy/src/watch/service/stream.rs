@@ -34,7 +34,7 @@ use crate::in_flight::ClientInFlight;
 use crate::watch::batch::EventBatch;
 use crate::watch::session::{SessionEffect, SessionResources, WaitPurpose, WatchSession};
 use crate::watch::wire::{FRAME_BYTES, WatchFrame, WatchWireResponse};
-use crate::watch::{EventReceiver, EventSource, SubscriptionId};
+use crate::watch::{EventReceiver, EventSource, SubscriptionId, WatchShortage};
 
 /// Number of responses, and approximate bytes of events, that are taken out of the session at a time. In between, the client's messages are
 /// processed.
@@ -185,9 +185,9 @@ impl EventReceiver for WatchStreamInner {
         taken
     }
 
-    fn lacks_memory(&self, id: SubscriptionId, too_large: Option<i64>) -> bool {
+    fn lacks_memory(&self, id: SubscriptionId, shortage: WatchShortage) -> bool {
         let mut state = self.state.lock();
-        state.session.lacks_memory(id, too_large);
+        state.session.lacks_memory(id, shortage);
         let waker = state.waker.take();
         drop(state);
         waker.into_iter().for_each(Waker::wake);

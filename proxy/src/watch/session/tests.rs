@@ -195,12 +195,21 @@ fn header_revision_never_passes_undelivered_events() {
 fn oversized_revision_cancels_watches_as_compacted() {
     let mut script = script();
     let watches = [script.watch(create("a"), 10), script.watch(from("a", 21), 10), script.watch(create("a"), 20)];
-    watches.into_iter().for_each(|watch| script.0.lacks_memory(watch, Some(20)));
+    watches.into_iter().for_each(|watch| script.0.lacks_memory(watch, WatchShortage::Revision(20)));
     assert_eq!(script.heard(), [format!("0 @0 canceled compacted 21: {TOO_LARGE}")]);
     script.0.paused();
     let orders = script.orders();
     assert_eq!(orders[..3], ["unsubscribe 1", "unsubscribe 2", r#"subscribe 4 b" a"..b" a\0" @21"#]);
     assert_eq!(orders[4..], ["resume 3"], "after the order to pause");
+}
+
+#[test]
+fn watch_of_too_many_regions_is_cancelled_as_compacted() {
+    let mut script = script();
+    let watch = script.watch(create("a"), 10);
+    script.0.lacks_memory(watch, WatchShortage::Regions);
+    assert_eq!(script.heard(), [format!("0 @0 canceled compacted 11: {TOO_WIDE}")]);
+    assert_eq!(script.orders(), ["unsubscribe 1"]);
 }
 
 #[test]

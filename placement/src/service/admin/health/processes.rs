@@ -76,7 +76,7 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
             ));
         }
         for bound in &proxy.bounds_reached {
-            report_rejected_clients(&proxy.member.name, *bound, &proxy.leaking_client, found);
+            report_rejected_clients(&proxy.member.name, *bound, &proxy.leaking_client, &proxy.slowest_reader, found);
         }
     }
     report_dropped_audit_records(cluster_view, found);
@@ -138,7 +138,13 @@ fn report_dropped_audit_records(cluster_view: &ClusterView<'_>, found: &mut Heal
 
 /// A limit for a single client affects only the client that requests too much, so it is a warning. A limit for all clients also affects
 /// those that request little.
-fn report_rejected_clients(who: &str, bound: ClientBound, leaking_client: &str, found: &mut HealthFindings) {
+fn report_rejected_clients(
+    who: &str,
+    bound: ClientBound,
+    leaking_client: &str,
+    slowest_reader: &str,
+    found: &mut HealthFindings,
+) {
     let log = format!("the log of {who} has its address");
     let leak = if leaking_client.is_empty() { log.clone() } else { format!("check {leaking_client} for a leak") };
     match bound {
@@ -156,6 +162,10 @@ fn report_rejected_clients(who: &str, bound: ClientBound, leaking_client: &str, 
         ClientBound::Connections => found.error(Kind::LimitReached, format!(
             "{who} rejects new connections, because it has as many as its memory or its open file limit allows: its log says which; \
              check whether clients leak connections, raise that limit, or add proxies"
+        )),
+        ClientBound::Memory if !slowest_reader.is_empty() => found.warning(Kind::LimitReached, format!(
+            "{who} is short of memory, so it rejects large requests and closes connections that do not read: the client at \
+             {slowest_reader} has left the most responses unread; check that client, or add memory"
         )),
         ClientBound::Memory => found.warning(Kind::LimitReached, format!(
             "{who} rejects large requests, because they exceed its request memory budget: paginate reads and send fewer large writes at \
