@@ -42,10 +42,12 @@ mod destroy_peer;
 mod election_clocks;
 mod evict_leaders;
 mod outbox;
+mod tick_backlog;
 mod ticks;
 
 use create_peer::EarlyVotes;
 use election_clocks::ElectionClocks;
+use tick_backlog::TickBacklog;
 use ticks::keep_awake;
 
 /// How many notes, and how many pieces of mail, are taken before raft processes them.
@@ -71,6 +73,7 @@ pub(crate) struct RaftWorker {
     /// The hosts that accepted no connection, as of the last tick.
     unreachable: Vec<u64>,
     election_clocks: ElectionClocks,
+    tick_backlog: TickBacklog,
     ticks: u64,
     /// The last region that the patrol has woken.
     patrolled: Option<u64>,
@@ -111,6 +114,7 @@ impl RaftWorker {
             support_statuses: Vec::new(),
             unreachable: Vec::new(),
             election_clocks: ElectionClocks::new(),
+            tick_backlog: TickBacklog::default(),
             ticks: 0,
             patrolled: None,
             patrol_due: 0,
@@ -170,6 +174,7 @@ impl RaftWorker {
     /// Takes waiting notes and mail. Returns false if there were none.
     fn drain(&mut self) -> bool {
         self.mailbox.await_burst();
+        self.tick_backlog = TickBacklog::default();
         let mut any = false;
         for _ in 0..DRAIN_MAX {
             let Ok(note) = self.task_results.try_recv() else { break };
@@ -234,6 +239,7 @@ impl RaftWorker {
         if inbound_message.to.store_id != self.core.env.host_id {
             return;
         }
+        self.tick_backlog.count(inbound_message.message.get_msg_type());
         let region = inbound_message.region;
         let peer = match self.peers.get_mut(&region) {
             Some(peer) if peer.peer_id() == inbound_message.to.id && !inbound_message.gone => peer,
@@ -447,10 +453,12 @@ impl RaftWorker {
         let latency = self.core.env.support.latency();
         let start = MonotonicTime::monotonic();
         let is_measured = effects.sync && latency.write_begins(start);
+        self.core.env.support.stall_detector().record_write(self.index, Some(start));
         if let Err(error) = self.core.log.write(log, effects.sync) {
             fatal(format_args!("the raft log cannot be written: {error}"));
         }
         let end = MonotonicTime::monotonic();
+        self.core.env.support.stall_detector().record_write(self.index, None);
         self.last_write = (start, end);
         if end.since(start) >= SLOW_WRITE {
             self.core.worker_senders[self.index]

@@ -24,6 +24,7 @@ use braid_proto::pb::Fitness;
 use braid_world::sabotage;
 use parking_lot::Mutex;
 
+use crate::config::THREADS_MAX;
 use crate::liveness::store_liveness::MonotonicTime;
 
 /// A host is unsure once something has given no sign of life for this long.
@@ -35,6 +36,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// A store is unsure after one failed check of new connections, and unfit after this many in a row.
 const FAILED_CONNECTION_CHECKS_MAX: u32 = 3;
 const WAS_PAUSED: &str = "this store's process was paused or starved of CPU: check its machine and its CPU limit";
+const RAFT_IS_BUSY: &str =
+    "this store's raft thread is overloaded or starved of CPU: check its CPU and its number of regions";
 
 /// Something that a leader needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +55,7 @@ impl HostComponent {
     fn stall_reason(self) -> &'static str {
         match self {
             Self::Log(_) => "this store cannot write its raft log: check its disk",
-            Self::Apply(_) => "this store cannot write its database: check its disk",
+            Self::Apply(_) => "this store cannot apply writes to its database in time: check its disk and its CPU",
             Self::Sequencer => {
                 "this store cannot obtain revisions: check that the placement driver is up and reachable from \
                  the store"
@@ -77,6 +80,8 @@ pub struct StallDetector(Mutex<StallDetectorState>);
 struct StallDetectorState {
     /// The last sign of life of each part, and for how long the process has been paused since.
     last_progress: Vec<(HostComponent, MonotonicTime, Duration)>,
+    /// For each raft worker that is writing its log, when that write began.
+    writing: [Option<MonotonicTime>; THREADS_MAX],
     /// When the workers last woke up, if that is sampled.
     woke: Option<MonotonicTime>,
     /// The host is at best unsure before this time.
@@ -97,6 +102,11 @@ impl StallDetector {
         if now.since(std::mem::replace(last, now)) >= plus_round_trips(UNSURE_AFTER) {
             state.sure_from = now.plus(PROBATION);
         }
+    }
+
+    /// The raft worker with this index has been writing its log `since` then. `None`: the write has ended.
+    pub(crate) fn record_write(&self, worker: usize, since: Option<MonotonicTime>) {
+        self.0.lock().writing[worker] = since;
     }
 
     /// Records a check of new connections. It fails if this host cannot make or accept them, although other hosts can.
@@ -139,14 +149,20 @@ impl StallDetector {
         first(state.last_progress.iter().filter(|(part, last, _)| now.since(*last) >= part.timeout()))
     }
 
-    /// Why the host is unfit, if it is, and what to do. A part is not blamed for time in which the whole process stood still.
+    /// Why the host is unfit, if it is, and what to do. A part is not blamed for time in which the whole process stood still, and the
+    /// disk is blamed for a late raft worker only if one write of the log has taken half of the timeout.
     pub fn stall_reason(&self, now: MonotonicTime) -> Option<&'static str> {
         self.stalled(now)?;
         let state = self.0.lock();
         let at_fault = state.last_progress.iter().filter(|(part, last, paused)| {
             now.since(*last) >= part.timeout() + *paused + pause(state.woke, *last, now)
         });
-        Some(first(at_fault).map_or(WAS_PAUSED, HostComponent::stall_reason))
+        let has_write_for = |time| state.writing.iter().flatten().any(|since| now.since(*since) >= time);
+        Some(match first(at_fault) {
+            None => WAS_PAUSED,
+            Some(log @ HostComponent::Log(_)) if !has_write_for(log.timeout() / 2) => RAFT_IS_BUSY,
+            Some(part) => part.stall_reason(),
+        })
     }
 
     pub fn fitness(&self, now: MonotonicTime) -> Fitness {
@@ -219,6 +235,7 @@ mod tests {
     fn a_process_that_was_paused_blames_its_disk_only_if_that_goes_on_hanging() {
         let stall_detector = StallDetector::default();
         stall_detector.record_progress(HostComponent::Log(0), at(0));
+        stall_detector.record_write(0, Some(at(0)));
         stall_detector.note_wake(at(100));
         assert_eq!([1_000, 9_000].map(|ms| stall_detector.stall_reason(at(ms))), [None, Some(WAS_PAUSED)]);
         let awake = |ms| {
@@ -229,6 +246,18 @@ mod tests {
         assert_eq!([9_000, 9_700, 10_400].map(awake), [WAS_PAUSED, WAS_PAUSED, disk].map(Some));
         stall_detector.record_progress(HostComponent::Log(0), at(10_500));
         assert_eq!([11_200, 12_000].map(awake), [None, Some(disk)]);
+    }
+
+    #[test]
+    fn late_raft_worker_blames_the_disk_only_during_a_slow_write() {
+        let stall_detector = StallDetector::default();
+        stall_detector.record_progress(HostComponent::Log(1), at(0));
+        let reason = |writing_since: Option<u64>| {
+            stall_detector.record_write(1, writing_since.map(at));
+            stall_detector.stall_reason(at(2_000))
+        };
+        let disk = HostComponent::Log(1).stall_reason();
+        assert_eq!([Some(100), Some(1_900), None].map(reason), [disk, RAFT_IS_BUSY, RAFT_IS_BUSY].map(Some));
     }
 
     #[test]

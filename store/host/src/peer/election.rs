@@ -7,6 +7,10 @@
 //!
 //! If that fails, timeouts are random again, and shorter at first. They are drawn with the dice of the host. raft's own random numbers come
 //! from the thread, so they could not be reproduced.
+//!
+//! If a second term begins without a leader, votes probably take longer than a timeout. So from that term on, the timeout before a peer's
+//! first campaign in a term doubles. A network partition causes no such backoff, because a term begins only after a majority has responded
+//! to a pre-vote.
 
 use braid_proto::pb::Peer as PeerMeta;
 use raft::{INVALID_ID, StateRole};
@@ -22,6 +26,8 @@ const FIRST_TURN_HEARTBEATS: usize = 2;
 const TURN_GAP_HEARTBEATS: usize = 3;
 /// How many times faster the clock of a candidate runs, up to the shortest election timeout.
 const SPLIT_VOTE_SPEEDUP: usize = 3;
+/// The most times that the timeout doubles while terms fail.
+const DOUBLINGS_MAX: u32 = 4;
 
 /// When a peer requests votes. raft counts the ticks that have passed.
 pub(super) struct ElectionTimer {
@@ -29,11 +35,15 @@ pub(super) struct ElectionTimer {
     timeout: usize,
     /// Ticks for which it has campaigned without success.
     campaign_ticks: usize,
+    /// Terms that have begun since it last knew a leader.
+    leaderless_terms: u32,
+    /// Ticks for which its clock stands still, because earlier terms have failed.
+    backoff_ticks: usize,
 }
 
 impl ElectionTimer {
     pub fn new(env: &PeerContext) -> Self {
-        Self { timeout: draw_timeout(env), campaign_ticks: 0 }
+        Self { timeout: draw_timeout(env), campaign_ticks: 0, leaderless_terms: 0, backoff_ticks: 0 }
     }
 
     /// The role has changed. A new term or role begins a new timeout, but asking for pre-votes does not.
@@ -41,6 +51,13 @@ impl ElectionTimer {
         let begins = (before.term, before.state) != (role.term, role.state);
         if begins && role.state != StateRole::PreCandidate {
             self.timeout = draw_timeout(env);
+        }
+        if role.leader != INVALID_ID {
+            (self.leaderless_terms, self.backoff_ticks) = (0, 0);
+        } else if role.term > before.term {
+            let shortest = ((1 << self.leaderless_terms.min(DOUBLINGS_MAX)) - 1) * env.timing.election_ticks;
+            self.backoff_ticks = if shortest == 0 { 0 } else { env.rng.in_range(shortest..2 * shortest) };
+            self.leaderless_terms = self.leaderless_terms.saturating_add(1);
         }
     }
 }
@@ -63,6 +80,10 @@ impl RaftPeer {
 
     /// A tick for a peer that does not lead. It requests votes if its time has come.
     pub(super) fn tick_election(&mut self, env: &PeerContext) {
+        if self.election.backoff_ticks > 0 {
+            self.election.backoff_ticks -= 1;
+            return;
+        }
         self.accelerate_election(env);
         let turn = self.staggered_timeout(env);
         let timeout = self.election.timeout;

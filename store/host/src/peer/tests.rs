@@ -401,17 +401,20 @@ fn a_sole_voter_does_not_lead_again_before_its_log_is_written() {
     assert!(peer.leads(term + 1), "once it is written, as usual");
 }
 
-/// For how many ticks a peer waits before it requests votes, in each of several terms without a known leader.
-fn timeouts(seed: u64, terms: u64) -> Vec<usize> {
+/// For how many ticks a peer waits before it requests votes, in each of several terms without a known leader. With `has_leaders`, a term
+/// with a leader precedes each of them.
+fn timeouts(seed: u64, terms: u64, has_leaders: bool) -> Vec<usize> {
     let (env, region, log) = (env(seed), region(), Arc::new(MemoryLog::default()));
     let (handle, store) = (PeerHandle::detached(&region), Arc::clone(&log) as _);
     let mut peer =
         RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, VoteGuard::default());
     let wait = |term| {
-        let mut answer = Message { from: 11, to: 13, term: 100 + term, ..Message::default() };
-        answer.set_msg_type(MessageType::MsgAppendResponse);
-        peer.step((LEADER, 1), 1, answer, MonotonicTime(1), &env);
-        pass(&mut peer, &log, MonotonicTime(1), &env);
+        let heartbeat = Message { term: 100 + 2 * term, ..Follower::message(MessageType::MsgHeartbeat) };
+        let answer = Message { term: 101 + 2 * term, ..Follower::message(MessageType::MsgAppendResponse) };
+        for message in has_leaders.then_some(heartbeat).into_iter().chain([answer]) {
+            peer.step((LEADER, 1), 1, message, MonotonicTime(1), &env);
+            pass(&mut peer, &log, MonotonicTime(1), &env);
+        }
         let mut ticks = 0;
         while peer.raw.raft.state == StateRole::Follower {
             peer.tick(MonotonicTime(1), &env, true);
@@ -425,14 +428,48 @@ fn timeouts(seed: u64, terms: u64) -> Vec<usize> {
 
 #[test]
 fn equal_dice_make_equal_election_timeouts_of_one_to_two_times_the_shortest() {
-    let seen = timeouts(7, 100);
-    assert_eq!(seen, timeouts(7, 100));
-    assert_ne!(seen, timeouts(8, 100));
+    let seen = timeouts(7, 100, true);
+    assert_eq!(seen, timeouts(7, 100, true));
+    assert_ne!(seen, timeouts(8, 100, true));
     let shortest = HostTiming::default().election_ticks;
     let mut different = seen;
     different.sort_unstable();
     different.dedup();
     assert_eq!(different, (shortest..2 * shortest).collect::<Vec<_>>());
+}
+
+#[test]
+fn election_timeout_doubles_with_each_failed_term_up_to_a_limit() {
+    let shortest = HostTiming::default().election_ticks;
+    let factors: Vec<usize> = timeouts(7, 7, false).iter().map(|ticks| 1 << (ticks / shortest).ilog2()).collect();
+    assert_eq!(factors, [1, 2, 4, 8, 16, 16, 16]);
+}
+
+/// Otherwise a region would have no leader for long after a network partition has ended.
+#[test]
+fn unanswered_campaigns_do_not_back_off() {
+    let (env, log) = (env(1), Arc::new(MemoryLog::default()));
+    let (handle, store) = (PeerHandle::detached(&region()), Arc::clone(&log) as _);
+    let mut peer =
+        RaftPeer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, VoteGuard::default());
+    // The partition begins after several failed terms.
+    for term in 100..110 {
+        let answer = Message { term, ..Follower::message(MessageType::MsgAppendResponse) };
+        peer.step((LEADER, 1), 1, answer, MonotonicTime(1), &env);
+        pass(&mut peer, &log, MonotonicTime(1), &env);
+    }
+    let mut ticks_to_campaign = || {
+        let campaigns = |_: &usize| {
+            peer.tick(MonotonicTime(1), &env, true);
+            let has_asked = !std::mem::take(&mut peer.raw.raft.msgs).is_empty();
+            pass(&mut peer, &log, MonotonicTime(1), &env);
+            has_asked
+        };
+        (1..1_000).find(campaigns).expect("it campaigns")
+    };
+    let longest = 2 * env.timing.election_ticks;
+    assert!(ticks_to_campaign() > longest);
+    assert!((0..100).all(|_| ticks_to_campaign() < longest));
 }
 
 #[test]

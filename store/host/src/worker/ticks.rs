@@ -36,6 +36,9 @@ impl RaftWorker {
         self.check_other_stores(now);
         self.patrol(now);
         self.probe_disk(now);
+        if self.tick_backlog.skips(self.ticks) {
+            return;
+        }
         let gc = now >= self.next_gc;
         if gc {
             self.next_gc = now.plus(self.core.env.timing.log_gc);
