@@ -50,6 +50,7 @@ mod heatmap;
 mod history_cursors;
 mod init_cluster;
 mod last_hour;
+mod lease_memory;
 pub mod liveness;
 mod local_sequencer;
 mod membership;

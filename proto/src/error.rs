@@ -131,6 +131,12 @@ errors! {
 pub const NO_PASSWORD_USER: EtcdStatus =
     EtcdStatus { code: Code::Unknown, message: "auth: authentication failed, password was given for no password user" };
 
+/// A grant would leave some store unable to load its leases. etcd has no such limit.
+pub const TOO_MANY_LEASES: EtcdStatus = EtcdStatus {
+    code: Code::ResourceExhausted,
+    message: "braid: too many leases for the memory of a store: revoke unused leases, or add memory; `braid admin health` names the store",
+};
+
 impl From<EtcdStatus> for Status {
     fn from(error: EtcdStatus) -> Status {
         Status::new(error.code, error.message)

@@ -40,6 +40,8 @@ pub struct StoreShares {
     /// Memtables grow up to this with large data, as long as the disk has ample room.
     pub memtable_max: u64,
     pub raft_queues: RaftQueues,
+    /// Not set aside, because most clusters have few leases: they use what the other shares leave.
+    pub leases: u64,
 }
 
 impl StoreShares {
@@ -67,6 +69,7 @@ impl StoreShares {
             memtable: memtable_max.min(32 << 20),
             memtable_max,
             raft_queues,
+            leases: share / 4,
         }
     }
 }

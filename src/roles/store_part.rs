@@ -130,6 +130,7 @@ fn config(
         memtable_bytes: bytes("memtable-bytes", storage.memtable_bytes.unwrap_or(sizes.memtable))?,
         memtable_bytes_max: bytes("memtable-bytes", storage.memtable_bytes.unwrap_or(sizes.memtable_max))?,
         raft_queues: sizes.raft_queues,
+        lease_bytes_max: sizes.leases,
         more_open_files: open_files::for_large_stores(open_files::limit()) / u64::from(roles.stores.max(1)),
         log_purge_bytes: LOG_PURGE_BYTES,
         log_keep_entries: storage.raft_log_keep_entries,

@@ -268,6 +268,7 @@ impl HeartbeatWorker {
         self.leaderless.leases.begin(response.check_leases, &self.host, &self.regions);
         if response.failed.is_empty() {
             self.compaction.set_held(response.held.unwrap_or_default());
+            self.context.are_leases_full.store(response.are_leases_full, Ordering::Relaxed);
             self.context.lease_clock.on_heartbeat(!response.is_closed, response.leases_ended_below);
             self.context.sequencer.observe_auth_version(response.auth_version);
             if self.context.has_lost_writes.load(Ordering::Acquire) {
@@ -339,6 +340,7 @@ impl HeartbeatWorker {
             thin_written_per_second: self.reports.unreported_load().bytes(),
             is_stopping: self.host.stall_detector().is_draining(),
             new_connections_fail: self.host.stall_detector().new_connections_fail(),
+            lease_bytes_max: self.context.lease_bytes_max,
         }
     }
 

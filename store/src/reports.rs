@@ -178,8 +178,11 @@ impl RegionReporter {
         let written = region.load().written();
         let known = self.reported.remove(&id);
         // A lease counts as a key.
-        let (leases, delete) =
-            region.with_pipeline(|pipeline, _| (pipeline.leases().len() as u64, pipeline.running_delete()));
+        let leases = region.with_pipeline(|pipeline, _| {
+            report.running_delete = pipeline.running_delete();
+            report.lease_bytes = pipeline.leading().map(|_| pipeline.leases().bytes());
+            pipeline.leases().len() as u64
+        });
         let exact_keys = region.data().exact_keys().map(|keys| keys + leases);
         let mut next = match known {
             Some(known) if !known.is_outdated(&report, written, now) => known,
@@ -190,7 +193,6 @@ impl RegionReporter {
             }
         };
         let last = &next.report;
-        report.running_delete = delete;
         report.frozen = Some(region.is_frozen());
         report.approximate_bytes = size_to_report(
             last.approximate_bytes,

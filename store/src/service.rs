@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::key::{KeyRange, lease_key};
@@ -49,7 +50,7 @@ use crate::hash;
 use crate::leases;
 use crate::merge;
 use crate::read::{self, cache_miss::once_cached};
-use crate::region::{RegionPeer, ResponseSender, refusal};
+use crate::region::{RegionPeer, ResponseSender, etcd_error, refusal};
 use crate::regions::{AwaitedLeader, RegionRegistry};
 use crate::restore;
 use crate::two_phase;
@@ -175,6 +176,7 @@ impl LocalRegions {
             Some(region_request::Op::GrantLease(grant)) => {
                 let GrantLeaseRequest { id, ttl, ranges, has_ended } = grant;
                 let command = match ranges.is_empty() && !has_ended {
+                    true if region.context().rejects_grants() => return ready(etcd_error(error::TOO_MANY_LEASES)),
                     true => LeaseCommand::Grant { id, ttl },
                     false => LeaseCommand::Restore { id, ttl, ranges, has_ended },
                 };

@@ -64,6 +64,8 @@ pub struct StoreConfig {
     /// The size up to which memtables grow with the data.
     pub memtable_bytes_max: usize,
     pub raft_queues: RaftQueues,
+    /// Memory for leases. Beyond that, grants are rejected.
+    pub lease_bytes_max: u64,
     /// Files that the database may keep open beyond its usual share of the process's limit. The caller has reserved them.
     pub more_open_files: u64,
     /// Bytes of raft log after which old files are purged.
@@ -390,6 +392,8 @@ fn store_context(
         cluster: Arc::clone(cluster),
         started: Instant::now(),
         lease_clock: Default::default(),
+        lease_bytes_max: config.lease_bytes_max,
+        are_leases_full: false.into(),
         has_lost_writes: false.into(),
         active: ActiveRegions::default(),
         dirty_regions,

@@ -114,6 +114,8 @@ impl TestStore {
             cluster: RegionClient::connect(ClusterId(80), placement),
             started: Instant::now(),
             lease_clock: crate::region::SharedLeaseClock::always_confirmed(),
+            lease_bytes_max: 2 * braid_store_core::pipeline::LEASE_BYTES,
+            are_leases_full: false.into(),
             has_lost_writes: false.into(),
             active: ActiveRegions::default(),
             dirty_regions,

@@ -93,6 +93,7 @@ pub fn config(id: u64, dir: &TempDir, space: SpaceLimits) -> StoreConfig {
         memtable_bytes: 8 << 20,
         memtable_bytes_max: 8 << 20,
         raft_queues: braid_host::config::RaftQueues::default(),
+        lease_bytes_max: 64 << 20,
         more_open_files: 0,
         log_purge_bytes: 64 << 20,
         log_keep_entries: 10_000,

@@ -4,6 +4,7 @@ mod connection_memory;
 mod disk_space;
 mod full_disk;
 mod long_names;
+mod many_leases;
 mod many_regions;
 mod memory;
 mod memory_pressure;

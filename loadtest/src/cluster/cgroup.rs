@@ -32,7 +32,7 @@ enum CgroupVersion {
 
 impl MemoryCgroup {
     /// A new group under `root`.
-    pub(super) fn new(root: &Path, name: &str, bytes: u64) -> anyhow::Result<Self> {
+    pub fn new(root: &Path, name: &str, bytes: u64) -> anyhow::Result<Self> {
         let advice = "a memory limit needs root, and control groups with the memory controller";
         let one = root.join("memory");
         let (parent, version) = if one.join("memory.limit_in_bytes").is_file() {
@@ -62,7 +62,7 @@ impl MemoryCgroup {
     }
 
     /// The directory of the group.
-    pub(super) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 

@@ -31,18 +31,20 @@ pub fn in_namespace(test: impl FnOnce()) {
     assert!(output.status.success() && printed.contains(" 1 passed"), "in its namespace: {printed}");
 }
 
-/// Whether a test can have such disks. If not, this says that they are skipped: on the terminal, because test runners hide the output of
-/// tests that pass.
+/// Whether a test can have such disks. If not, this calls [`report_skip`].
+pub fn can_mount(medium: Medium) -> bool {
+    MountedDisk::unsupported_reason(&env::temp_dir(), medium).inspect(|why| report_skip(why)).is_none()
+}
+
+/// Says that the calling test is skipped: on the terminal, because test runners hide the output of tests that pass.
 ///
 /// # Panics
-/// It cannot, and `CI` is set.
-pub fn can_mount(medium: Medium) -> bool {
-    let Some(why) = MountedDisk::unsupported_reason(&env::temp_dir(), medium) else { return true };
+/// `CI` is set.
+pub fn report_skip(why: &str) {
     assert!(env::var_os("CI").is_none_or(|value| value.is_empty()), "CI is set, so no test may be skipped: {why}");
     let line = format!("SKIPPED in {}: {why}\n", test_name());
     let on_terminal = File::options().write(true).open("/dev/tty").and_then(|mut tty| tty.write_all(line.as_bytes()));
     on_terminal.or_else(|_| io::stderr().write_all(line.as_bytes())).expect("the skip can be reported");
-    false
 }
 
 fn unshare() -> Command {

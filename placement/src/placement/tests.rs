@@ -29,6 +29,7 @@ mod health_findings;
 mod init_cluster;
 mod joining;
 mod lag;
+mod leases;
 mod members;
 mod net;
 mod operators;

@@ -27,6 +27,7 @@ use crate::compaction::{self, CompactionFailure};
 use crate::context::PlacementContext;
 use crate::event_recorder::observe;
 use crate::init_cluster;
+use crate::lease_memory::LeaseMemory;
 use crate::liveness::{HeartbeatOutcome, IncarnationVerdict};
 use crate::membership::stale_member;
 use crate::proxies;
@@ -366,6 +367,7 @@ impl PlacementService {
         answer.quotas = beat.quotas.take().map(|report| leader_cache.quotas.on_store_report(id, report, now));
         answer.gone = leader_cache.dispatch.on_region_reports(beat);
         answer.doubted = leader_cache.dispatch.suspected_merged();
+        answer.are_leases_full = LeaseMemory::of_fullest_store(&leader_cache).is_some_and(|memory| memory.is_full());
         answer.move_bytes_per_second = leader_cache.dispatch.move_rate();
         if leader_cache.dispatch.has_orders() {
             self.context.work.notify_one();

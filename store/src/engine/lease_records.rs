@@ -1,5 +1,6 @@
 //! Lease records, each at its internal key. They have no revision and no history: only the newest state is stored.
 
+use std::collections::HashSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,6 +9,7 @@ use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::{LeaseRow, StoredLease};
 use braid_rows::{DB, ReadOptions, WriteBatch};
 use braid_store_core::view::Damaged;
+use bytes::Bytes;
 use prost::Message;
 
 use super::key::{LEASES, StoredKey};
@@ -44,7 +46,7 @@ impl RegionData {
         }
         let mut rows = EngineReader::now(&self.db).rows(LEASES, options);
         rows.seek(&range.start);
-        let mut found = Vec::new();
+        let (mut found, mut bounds) = (Vec::new(), HashSet::<Bytes>::new());
         while let Some((row, value)) = rows.item()? {
             let StoredKey::Lease { id } = StoredKey::decode(LEASES, row)? else {
                 return Err(Damaged(format!("{row:02x?} is not a key of {LEASES}")));
@@ -53,6 +55,13 @@ impl RegionData {
                 .map_err(|error| Damaged(format!("the record of lease {id} cannot be read: {error}")))?;
             // Decoding leaves room for four ranges, which would double the memory of a new leader's leases.
             lease.ranges.shrink_to_fit();
+            // Leases share the bounds of regions, as they did when they were granted. Bounds can be as long as keys.
+            for bound in lease.ranges.iter_mut().flat_map(|range| [&mut range.start, &mut range.end]) {
+                match bounds.get(&*bound) {
+                    Some(shared) => *bound = shared.clone(),
+                    None => _ = bounds.insert(bound.clone()),
+                }
+            }
             found.push((id, lease));
             rows.next();
         }

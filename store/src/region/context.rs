@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use braid_placement_client::RevisionClient;
 use braid_proto::id::RegionId;
 use braid_store_client::RegionClient;
+use braid_store_core::pipeline::LEASE_BYTES;
 use dashmap::DashMap;
 use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
@@ -36,6 +37,10 @@ pub struct StoreContext {
     pub started: Instant,
     /// Up to when leases may expire, and which of them have ended.
     pub lease_clock: SharedLeaseClock,
+    /// The store's memory for leases.
+    pub lease_bytes_max: u64,
+    /// Whether the leases of some store have reached its limit, by placement's last response.
+    pub are_leases_full: AtomicBool,
     /// Whether placement has yet to make up for an `ACCEPT-LOSS` here (`crate::recovery::lost_writes`).
     pub has_lost_writes: AtomicBool,
     /// The regions that need ticks or have something to report. All others cost nothing.
@@ -70,6 +75,13 @@ impl StoreContext {
         if !self.has_requests.load(Ordering::Relaxed) {
             self.has_requests.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Whether clients get no more leases. Placement's figure covers followers too, but is up to two seconds old. A closed cluster takes
+    /// all leases, so that every backup can be restored.
+    pub fn rejects_grants(&self) -> bool {
+        let is_full_here = self.active.leases() as u64 * LEASE_BYTES >= self.lease_bytes_max;
+        (is_full_here || self.are_leases_full.load(Ordering::Relaxed)) && self.lease_clock.is_open()
     }
 
     /// Milliseconds since the process began.

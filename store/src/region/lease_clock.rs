@@ -64,8 +64,12 @@ impl SharedLeaseClock {
         self.has_heard_placement.load(Ordering::Acquire)
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::Acquire)
+    }
+
     fn confirm(&self, now: u64) {
-        if self.is_open.load(Ordering::Acquire) {
+        if self.is_open() {
             self.confirmed.fetch_max(now, Ordering::AcqRel);
         }
     }

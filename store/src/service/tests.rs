@@ -3,11 +3,13 @@
 use std::sync::atomic::AtomicBool;
 use std::task::Wake;
 
-use braid_proto::error::NO_SPACE;
+use braid_proto::error::{NO_SPACE, TOO_MANY_LEASES};
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op};
 use braid_proto::key::user_key;
 use braid_proto::pb::region_response::Result as Answer;
-use braid_proto::pb::{LockRange, Peer, Region, ReleaseRequest, RestoreRequest, RestoredTxn, TxnId};
+use braid_proto::pb::{
+    KeepLeaseRequest, LockRange, Peer, Region, ReleaseRequest, RestoreRequest, RestoredTxn, RevokeLeaseRequest, TxnId,
+};
 
 use super::*;
 use crate::disk::space::DataSize;
@@ -87,6 +89,37 @@ async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
     assert!(matches!(waits, Some(Answer::Refusal(Refusal { reason: Some(Reason::Busy(_)) }))), "{waits:?}");
     subscriptions.close().await;
     leads.close().await;
+}
+
+/// The store of these tests has memory for two leases.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_grants_of_clients_are_rejected_while_leases_fill_a_store() {
+    use region_request::Op;
+    let store = TestStore::open(1);
+    until("it leads", async || matches!(store.put(1, "k", 1).await.result, Some(Answer::Put(_)))).await;
+    let is_granted = async |id, has_ended| {
+        let grant = GrantLeaseRequest { id, ttl: 600, has_ended, ranges: Vec::new() };
+        match store.call(1, Op::GrantLease(grant)).await.result {
+            Some(Answer::GrantLease(_)) => true,
+            other => {
+                assert_eq!(other, Some(Answer::Error(TOO_MANY_LEASES.into())));
+                false
+            }
+        }
+    };
+    assert!(is_granted(1, false).await && is_granted(2, false).await && !is_granted(3, false).await);
+    let kept = store.call(1, Op::KeepLease(KeepLeaseRequest { id: 1, ..Default::default() })).await.result;
+    assert!(matches!(&kept, Some(Answer::KeepLease(kept)) if kept.ttl == 600), "{kept:?}");
+    let revoked = store.call(1, Op::RevokeLease(RevokeLeaseRequest { id: 1 })).await.result;
+    assert!(matches!(revoked, Some(Answer::RevokeLease(_))), "{revoked:?}");
+
+    until("the lease is gone", async || !store.context.rejects_grants()).await;
+    store.context.are_leases_full.store(true, Ordering::Relaxed);
+    assert!(!is_granted(3, false).await, "another store is full");
+    assert!(is_granted(4, true).await, "the lease is restored");
+    store.context.lease_clock.on_heartbeat(false, None);
+    assert!(is_granted(5, false).await, "the cluster is closed, and being filled");
+    store.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -544,6 +544,7 @@ fn store_config(dir: PathBuf, registered: StoreRegistration) -> StoreConfig {
         memtable_bytes: 1 << 20,
         memtable_bytes_max: 1 << 20,
         raft_queues: braid_host::config::RaftQueues::default(),
+        lease_bytes_max: 64 << 20,
         more_open_files: 0,
         log_purge_bytes: 1 << 20,
         log_keep_entries: 50,

@@ -104,6 +104,7 @@ impl RegionView {
             // A new leader has not measured the load yet. Until then, the region counts as busy as before.
             reported.load = self.reported.load;
         }
+        reported.lease_bytes = reported.lease_bytes.or(self.reported.lease_bytes);
         self.down_since = since(&self.down_since, &reported.down, now_ms);
         self.lagging_since = since(&self.lagging_since, &reported.catching_up, now_ms);
         self.frozen_since_ms = reported.is_frozen().then(|| self.frozen_since_ms.unwrap_or(now_ms));
@@ -127,10 +128,10 @@ impl RegionView {
 
     /// Whether its leader's report has no news but sizes and loads, as nearly all reports do.
     pub(super) fn differs_only_in_amounts(&self, reported: &ReportedRegion) -> bool {
-        let ReportedRegion { bytes, keys, load, .. } = self.reported;
+        let ReportedRegion { bytes, keys, load, lease_bytes, .. } = self.reported;
         self.source == ReportSource::Leader
             && !self.cut
-            && self.reported == ReportedRegion { bytes, keys, load, ..reported.clone() }
+            && self.reported == ReportedRegion { bytes, keys, load, lease_bytes, ..reported.clone() }
     }
 
     /// Its range has changed, and nobody has tried to split the new one.

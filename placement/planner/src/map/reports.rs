@@ -71,6 +71,8 @@ pub struct ReportedRegion {
     /// Whether it is frozen, to be merged; `None` if nobody has said so about its current version.
     pub frozen: Option<bool>,
     pub running_delete: Option<RunningDelete>,
+    /// The memory that a leader needs for its leases; `None` if no leader has said so.
+    pub lease_bytes: Option<u64>,
 }
 
 impl ReportedRegion {
@@ -95,6 +97,7 @@ impl ReportedRegion {
             joint: region.is_joint(),
             frozen: report.frozen,
             running_delete: report.running_delete,
+            lease_bytes: report.lease_bytes,
             region,
         })
     }
@@ -119,6 +122,7 @@ impl ReportedRegion {
             written_per_second: self.load.written,
             frozen: self.frozen,
             running_delete: self.running_delete,
+            lease_bytes: self.lease_bytes,
             is_copying: self.copying,
             is_uncounted: self.uncounted,
         }
@@ -170,6 +174,12 @@ impl ReportedRegion {
     /// This with half of the size and load.
     pub(super) fn halved(&self) -> Self {
         let load = ReportedLoad { ops: self.load.ops / 2, written: self.load.written / 2 };
-        Self { bytes: self.bytes / 2, keys: self.keys / 2, load, ..self.clone() }
+        Self {
+            bytes: self.bytes / 2,
+            keys: self.keys / 2,
+            load,
+            lease_bytes: self.lease_bytes.map(|bytes| bytes / 2),
+            ..self.clone()
+        }
     }
 }

@@ -44,6 +44,7 @@ mod deletes;
 mod growth;
 mod impact;
 mod kind;
+mod leases;
 mod members;
 mod partitions;
 mod processes;
@@ -74,7 +75,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type HealthCheckFn = fn(&ClusterView<'_>, &mut HealthFindings);
 
 /// In the order in which problems of the same severity are listed.
-const CHECKS: [HealthCheckFn; 31] = [
+const CHECKS: [HealthCheckFn; 32] = [
     calls::check,
     sequencer::check,
     alarms::check,
@@ -90,6 +91,7 @@ const CHECKS: [HealthCheckFn; 31] = [
     replica_mismatch::check,
     space::check,
     quotas::check,
+    leases::check,
     zones::check,
     partitions::check,
     processes::check,

@@ -5,7 +5,7 @@
 
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Refusal, StoredLease, StoredLock, region_response};
+use braid_proto::pb::{Refusal, StoredLock, region_response};
 use braid_world::sabotage;
 
 use super::barrier::Barrier;
@@ -99,13 +99,8 @@ impl<R, W> Pipeline<R, W> {
 }
 
 impl<R, W> LeaderState<R, W> {
-    /// Starts from the rows that are applied now (rule O2).
-    pub fn new(
-        led: LeaderTerm,
-        locks: Vec<StoredLock>,
-        leases: Vec<(i64, StoredLease)>,
-        cross_term: &mut CrossTermState<R>,
-    ) -> Self {
+    /// Starts from the locks that are applied now (rule O2). The caller then [adds the leases](Self::adopt_leases).
+    pub fn new(led: LeaderTerm, locks: Vec<StoredLock>, cross_term: &mut CrossTermState<R>) -> Self {
         Self {
             id: LeaderStateId(cross_term.next_id()),
             leader_term: led,
@@ -117,7 +112,7 @@ impl<R, W> LeaderState<R, W> {
             waiters: PipelineWaiters::new(),
             locks: LockTable::load(locks),
             finished: FinishedRecords::default(),
-            leases: LeaseTable::load(leases, cross_term.now),
+            leases: LeaseTable::default(),
             attached: AttachedLeases::new(),
             revoke_waiters: RevokeWaiters::new(),
             lease_scan_budget: LeaseScanBudget::default(),

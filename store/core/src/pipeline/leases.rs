@@ -41,7 +41,7 @@ pub use revoke_waiters::{RevokeWaiters, revocation_continues};
 pub use scan_budget::LeaseScanBudget;
 #[cfg(test)]
 pub use scan_budget::TURN_KEYS;
-pub use table::{CONFIRM_INTERVAL_MS, EXPIRING_MAX, LeaseClock, LeaseTable, checkpoint_ms, extension_ms};
+pub use table::{CONFIRM_INTERVAL_MS, EXPIRING_MAX, LEASE_BYTES, LeaseClock, LeaseTable, checkpoint_ms, extension_ms};
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum LeaseCommand {

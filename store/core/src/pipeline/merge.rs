@@ -61,8 +61,7 @@ impl<R, W> Pipeline<R, W> {
             // Keys that had been split off may have come back, and another leader has answered questions about their transactions
             // meanwhile.
             leader_state.leader_term.denied.forget(self.cross_term.seq);
-            let revoking = leader_state.leases.absorb(leases, self.cross_term.now);
-            effects.extend(revoking.into_iter().map(|(lease, ranges)| Effect::RevokeLease { lease, ranges }));
+            leader_state.adopt_leases(leases, self.cross_term.now, effects);
         }
     }
 }

@@ -113,10 +113,10 @@ impl<R, W> Pipeline<R, W> {
     ) {
         self.enter(PipelineRole::Following, effects);
         sabotage!(O2, let locks = Vec::new());
-        let mut leader_state = LeaderState::new(led, locks, leases, &mut self.cross_term);
+        let mut leader_state = LeaderState::new(led, locks, &mut self.cross_term);
         leader_state.deliver_all(effects);
         sabotage!(M6, effects.retain(|effect| !matches!(effect, Effect::DeliverShare { .. })));
-        leader_state.resume_revocations(self.cross_term.now, effects);
+        leader_state.adopt_leases(leases, self.cross_term.now, effects);
         self.state = PipelineRole::Leading(Box::new(leader_state));
     }
 

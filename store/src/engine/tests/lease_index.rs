@@ -332,6 +332,19 @@ fn a_damaged_row_is_told() {
 }
 
 #[test]
+fn loaded_leases_share_the_bounds_of_their_ranges() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let data = RegionData::open(open(&dir), &region(), Arc::default());
+    let lease = StoredLease { ranges: vec![LeaseRange { start: key(1), end: key(2) }], ..StoredLease::default() };
+    let rows = [1, 2].map(|id| LeaseRow { id, lease: Some(lease.clone()) });
+    data.apply(&[], &[], &rows, WriteBatch::default()).expect("applied");
+    let found = data.leases().expect("readable");
+    assert_eq!(found, [(1, lease.clone()), (2, lease)]);
+    let addresses = |at: usize| [found[at].1.ranges[0].start.as_ptr(), found[at].1.ranges[0].end.as_ptr()];
+    assert_eq!(addresses(0), addresses(1));
+}
+
+#[test]
 fn records_of_leases_follow_their_keys_through_a_split() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);

@@ -115,6 +115,9 @@ kinds! {
     QuotaExceeded = "quota_exceeded",
     /// Notice: these prefixes have reached 80 % of their [quotas](../operations/sharing.md#quotas).
     QuotaNearlyFull = "quota_nearly_full",
+    /// Leases take 80 % of the [memory that a store has for them](../operations/sizing.md#memory-for-leases). An error at 100 %, where
+    /// grants are rejected. Find the client that leaks leases, or add memory.
+    TooManyLeases = "too_many_leases",
     /// One zone or machine has a quorum of some regions. Surviving its loss requires three of them; an unlabelled store may be in any zone.
     /// Within a single zone, racks are checked. To accept the risk, remove that label from the setting `location-labels`.
     ZoneRisk = "zone_risk",

@@ -1,6 +1,7 @@
 //! How leases end: reactions to time, and to items that are applied or cancelled.
 
 use braid_proto::key::{KeyRange, lease_key};
+use braid_proto::pb::StoredLease;
 
 use super::LeaseCommand;
 use super::lease::LeaseTransition;
@@ -36,11 +37,10 @@ impl<R, W> LeaderState<R, W> {
         self.leases.checkpoints(now).into_iter().for_each(|id| self.queue.push_internal(LeaseCommand::Checkpoint(id)));
     }
 
-    /// Continues the revocations that were in progress when the leadership began, at `now`. As many start as leases may expire at once, and
-    /// the others are treated as if they had failed.
-    pub fn resume_revocations(&mut self, now: u64, effects: &mut Vec<Effect<R, W>>) {
-        let going = self.leases.iter().filter(|(_, lease)| lease.row.revoking).map(|(id, _)| id);
-        let mut going: Vec<i64> = going.collect();
+    /// Takes over the leases that another leader has kept until `now`, and continues its revocations. As many start as leases may expire at
+    /// once, and the others are treated as if they had failed.
+    pub fn adopt_leases(&mut self, rows: Vec<(i64, StoredLease)>, now: u64, effects: &mut Vec<Effect<R, W>>) {
+        let mut going = self.leases.absorb(rows, now);
         going.sort_unstable();
         going.drain(going.len().min(EXPIRING_MAX)..).for_each(|id| self.leases.stall(id, now));
         going.into_iter().for_each(|id| self.revoke_across_regions(id, effects));

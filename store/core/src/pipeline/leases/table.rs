@@ -50,6 +50,14 @@ const UNRENEWED_CHECKS_MAX: usize = 16_384;
 /// The maximum number of leases whose remaining times are stored before a planned change of leader.
 const UNRENEWED_MAX: usize = 1_024;
 
+/// The memory of a lease with one range: its slot in a map that has just doubled, its timers, and its record while it is loaded.
+pub const LEASE_BYTES: u64 = 512;
+
+/// The memory of a lease with this record. The bounds of its ranges do not count, because leases share them.
+fn memory_bytes(row: &StoredLease) -> u64 {
+    LEASE_BYTES + (row.ranges.len().saturating_sub(1) * size_of::<LeaseRange>()) as u64
+}
+
 /// A new leader gives every lease this many milliseconds in addition to its TTL: one election timeout, as in etcd, because clients could
 /// not renew the lease meanwhile. The former leader may have answered keep-alives that no other peer knows of, but for less than that time
 /// (rule L4).
@@ -76,6 +84,8 @@ struct InFlightLeaseChange {
 pub struct LeaseTable {
     clock: LeaseClock,
     leases: HashMap<i64, TrackedLease>,
+    /// The sum of [`memory_bytes`] over `leases`.
+    bytes: u64,
     expiry_timers: LeaseTimers,
     in_flight: VecDeque<InFlightLeaseChange>,
     /// The number of leases that are due, but not gone.
@@ -89,16 +99,9 @@ pub struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Loads the records that are applied when a leadership begins at `now`.
-    pub fn load(rows: Vec<(i64, StoredLease)>, now: u64) -> Self {
-        let mut table = Self::default();
-        table.absorb(rows, now);
-        table
-    }
-
     /// Adds the applied records of leases that another leader has kept until `now`, as at the start of a term (rule L4). Returns the leases
-    /// that are being revoked, with their ranges.
-    pub fn absorb(&mut self, rows: Vec<(i64, StoredLease)>, now: u64) -> Vec<(i64, Vec<LeaseRange>)> {
+    /// that are being revoked.
+    pub fn absorb(&mut self, rows: Vec<(i64, StoredLease)>, now: u64) -> Vec<i64> {
         let mut revoking = Vec::new();
         // Loading must not need more memory than granting did. A map that grows exists twice for a moment.
         self.leases.reserve(rows.len());
@@ -106,9 +109,8 @@ impl LeaseTable {
             let left = if row.remaining > 0 { row.remaining } else { row.ttl };
             let deadline = end(now, left).saturating_add(extension_ms());
             sabotage!(L4, let deadline = now);
-            if row.revoking {
-                revoking.push((id, row.ranges.clone()));
-            }
+            revoking.extend(row.revoking.then_some(id));
+            self.bytes += memory_bytes(&row);
             let before = self.leases.insert(id, TrackedLease::new(row, deadline));
             debug_assert!(before.is_none(), "lease {id} has two records");
             self.set_timers(id);
@@ -118,6 +120,11 @@ impl LeaseTable {
 
     pub fn len(&self) -> usize {
         self.leases.len()
+    }
+
+    /// An estimate of the memory that a leader needs to load and hold these leases.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Whether the region has no leases, in which case this table costs nothing.
@@ -149,8 +156,10 @@ impl LeaseTable {
     /// Records that the item `seq` makes `row` the record of the lease `id`, or removes the record if `row` is `None`. Returns the row for
     /// the log.
     pub fn set(&mut self, seq: u64, id: i64, row: Option<StoredLease>, transition: LeaseTransition) -> LeaseRow {
+        self.bytes += row.as_ref().map_or(0, memory_bytes);
         let before = match (self.leases.get_mut(&id), row.clone()) {
             (Some(lease), Some(row)) => {
+                self.bytes -= memory_bytes(&lease.row);
                 lease.cleared |= lease.row.remaining != 0 && row.remaining == 0;
                 Some(std::mem::replace(&mut lease.row, row))
             }
@@ -182,10 +191,7 @@ impl LeaseTable {
                     }
                     self.set_timers(change.id);
                 }
-                LeaseTransition::Gone(_) => {
-                    let was_due = self.leases.remove(&change.id).is_some_and(|lease| lease.due);
-                    self.expiring -= usize::from(was_due);
-                }
+                LeaseTransition::Gone(_) => _ = self.remove(change.id),
                 LeaseTransition::Changed | LeaseTransition::Revoking => {}
             }
             transition.push((change.id, change.transition));
@@ -210,10 +216,11 @@ impl LeaseTable {
         while self.in_flight.back().is_some_and(|change| change.seq >= first) {
             let Some(InFlightLeaseChange { id, before, .. }) = self.in_flight.pop_back() else { break };
             let Some(before) = before else {
-                self.leases.remove(&id);
+                self.remove(id);
                 continue;
             };
             if let Some(lease) = self.leases.get_mut(&id) {
+                self.bytes = self.bytes + memory_bytes(&before) - memory_bytes(&lease.row);
                 (lease.row, lease.removed) = (before, false);
                 self.expiring -= usize::from(std::mem::take(&mut lease.due));
             }
@@ -316,12 +323,19 @@ impl LeaseTable {
         let mut gone: Vec<i64> = self.leases.keys().copied().filter(|id| !inside(*id)).collect();
         gone.sort_unstable();
         for id in &gone {
-            if let Some(lease) = self.leases.remove(id) {
-                self.expiring -= usize::from(lease.due);
-                self.retries -= usize::from(lease.tries == RevokeAttempt::Retrying);
-            }
+            let was_retrying = self.remove(*id).is_some_and(|lease| lease.tries == RevokeAttempt::Retrying);
+            self.retries -= usize::from(was_retrying);
         }
+        // The other half is loaded into a table of its own.
+        self.leases.shrink_to_fit();
         gone
+    }
+
+    fn remove(&mut self, id: i64) -> Option<TrackedLease> {
+        let lease = self.leases.remove(&id)?;
+        self.expiring -= usize::from(lease.due);
+        self.bytes -= memory_bytes(&lease.row);
+        Some(lease)
     }
 
     /// Sets the missing timers of the lease `id`, unless it is ending.

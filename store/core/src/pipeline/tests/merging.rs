@@ -3,7 +3,7 @@
 use braid_proto::pb::{CommitRequest, LeaseRange, LockRange, LockRequest, LockToken, StoredLease, TxnId, TxnShare};
 
 use super::*;
-use crate::pipeline::leases::{RenewOutcome, extension_ms};
+use crate::pipeline::leases::{EXPIRING_MAX, RenewOutcome, extension_ms};
 use crate::pipeline::{BarrierCondition, LeaseCommand};
 
 const BUSY: &str = "is being merged";
@@ -235,6 +235,20 @@ fn a_region_takes_in_its_neighbours_leases_within_its_term() {
     script.submit(3, EvalRequest::Put(request));
     assert!(script.answers().contains(&"3 epoch mismatch".to_owned()), "the request names the region before the merge");
     assert!(script.pipeline.is_quiescent());
+}
+
+/// Each revocation is a task, which takes far more memory than its lease.
+#[test]
+fn merge_resumes_a_bounded_number_of_revocations() {
+    let mut script = PipelineFixture::leading(10);
+    script.pipeline.on_region(merged(1, "m"), &mut script.effects);
+    let theirs = (1..=1_000).map(|id| (id, lease_row(20, true))).collect();
+    script.pipeline.absorb(merged(2, ""), theirs, &mut script.effects);
+    let revoked =
+        |effects: &[Effect<u32, u32>]| effects.iter().filter(|it| matches!(it, Effect::RevokeLease { .. })).count();
+    assert_eq!(revoked(&script.effects), EXPIRING_MAX);
+    script.pipeline.tick(&mut script.effects);
+    assert!(revoked(&script.effects) > EXPIRING_MAX, "the others follow");
 }
 
 /// M3: a lock that was requested before its key was split off may arrive after the key has come back. Meanwhile another leader may have

@@ -10,6 +10,13 @@ fn row(ttl: i64) -> StoredLease {
     StoredLease { ttl, ..StoredLease::default() }
 }
 
+/// The table of a leadership that begins at `now`.
+fn loaded(rows: Vec<(i64, StoredLease)>, now: u64) -> LeaseTable {
+    let mut table = LeaseTable::default();
+    table.absorb(rows, now);
+    table
+}
+
 /// A table with lease `id`, which has `ttl` seconds and was granted by item 1, applied at `now`.
 fn granted(id: i64, ttl: i64, now: u64) -> LeaseTable {
     let mut table = LeaseTable::default();
@@ -148,7 +155,7 @@ fn the_next_leader_knows_of_leases_that_nobody_has_renewed_for_a_third_of_their_
     assert_eq!(table.unrenewed(3 * SECOND - 1), []);
     assert_eq!(table.unrenewed(5 * SECOND), [(7, 4)]);
     // It may lose another third of what it had left then.
-    let mut next = LeaseTable::load(vec![(7, StoredLease { remaining: 4, ..row(9) })], 5 * SECOND);
+    let mut next = loaded(vec![(7, StoredLease { remaining: 4, ..row(9) })], 5 * SECOND);
     assert_eq!(next.unrenewed(8 * SECOND), [(7, 2)]);
     assert_eq!(next.take_due(9 * SECOND + extension_ms()), [7]);
     assert_eq!(next.unrenewed(10 * SECOND), [(7, 1)], "its end is not in the log yet");
@@ -198,7 +205,7 @@ fn a_lease_that_is_put_off_makes_room_for_another() {
 #[test]
 fn new_leader_extends_lease_by_election_timeout() {
     let rest = StoredLease { remaining: 10, ..row(100) };
-    let mut table = LeaseTable::load(vec![(1, row(100)), (2, rest)], 5_000);
+    let mut table = loaded(vec![(1, row(100)), (2, rest)], 5_000);
     assert_eq!(table.take_due(15_000 + extension_ms() - 1), NOBODY);
     assert_eq!(table.take_due(15_000 + extension_ms()), [2]);
     assert_eq!(table.take_due(105_000 + extension_ms() - 1), NOBODY);
@@ -207,7 +214,7 @@ fn new_leader_extends_lease_by_election_timeout() {
 
 #[test]
 fn a_revocation_under_way_is_not_taken_up_again() {
-    let mut table = LeaseTable::load(vec![(1, StoredLease { revoking: true, ..row(2) })], 0);
+    let mut table = loaded(vec![(1, StoredLease { revoking: true, ..row(2) })], 0);
     assert_eq!(table.take_due(u64::MAX), NOBODY);
     assert_eq!(table.renew(1, 0), RenewOutcome::Wait);
 }
@@ -232,7 +239,7 @@ fn lease_checkpoint_is_written_and_cleared_before_renewal() {
 /// The log may be slow, or stopped for a transfer.
 #[test]
 fn a_lease_that_is_renewed_in_time_does_not_end_while_its_stored_time_is_cleared() {
-    let mut table = LeaseTable::load(vec![(7, StoredLease { remaining: 2, ..row(9) })], 0);
+    let mut table = loaded(vec![(7, StoredLease { remaining: 2, ..row(9) })], 0);
     assert_eq!(table.renew(7, SECOND), RenewOutcome::ClearCheckpoint);
     assert_eq!(table.take_due(10 * SECOND - 1), NOBODY);
     assert_eq!(table.take_due(10 * SECOND), [7]);
@@ -272,7 +279,7 @@ fn leases_that_cannot_go_hold_up_no_others() {
 /// Otherwise a revocation that fails at once would be repeated at every tick, for as long as the cause remains.
 #[test]
 fn a_revocation_that_keeps_failing_is_repeated_after_growing_pauses() {
-    let mut table = LeaseTable::load(vec![(1, StoredLease { revoking: true, ..row(2) })], 0);
+    let mut table = loaded(vec![(1, StoredLease { revoking: true, ..row(2) })], 0);
     table.stall(1, 0);
     let mut tries = Vec::new();
     for now in (0..20 * SECOND).step_by(500) {
@@ -368,7 +375,7 @@ fn lease_from_before_a_loss_is_not_renewed_and_lasts_one_more_ttl() {
     grant_at(&mut table, (4, 7), 101, 8 * SECOND);
     assert_eq!(table.renew(7, 8 * SECOND), RenewOutcome::Alive(5), "the id can be used again");
 
-    let mut next = LeaseTable::load(vec![(7, StoredLease { remaining: 2, ..old }), (8, new)], 0);
+    let mut next = loaded(vec![(7, StoredLease { remaining: 2, ..old }), (8, new)], 0);
     set_ended_below(&mut next, 100, 0);
     assert_eq!([7, 8].map(|id| next.renew(id, 0)), [RenewOutcome::Gone, RenewOutcome::Alive(5)]);
     assert_eq!(next.take_due(2 * SECOND + extension_ms()), [7], "a new leader does not extend it again");
@@ -391,4 +398,27 @@ fn every_record_of_a_lease_has_the_revision_of_its_grant() {
         table.applied(2, 0);
         assert_eq!(table.renew(7, 0) == RenewOutcome::Gone, given == BEFORE_ANY_LOSS);
     }
+}
+
+#[test]
+fn memory_follows_grants_ranges_cancellations_and_splits() {
+    let with_ranges = |count| Some(StoredLease { ranges: vec![LeaseRange::default(); count], ..row(5) });
+    let mut table = loaded((1..=1_000).map(|id| (id, row(5))).collect(), 0);
+    assert_eq!(table.bytes(), 1_000 * LEASE_BYTES);
+    table.remove_outside(|id| id <= 2);
+    assert_eq!(table.bytes(), 2 * LEASE_BYTES);
+    assert!(table.leases.capacity() < 10, "the leases that were split off take no room here");
+    let change = |table: &mut LeaseTable| {
+        table.set(1, 3, with_ranges(1), LeaseTransition::Granted);
+        table.set(2, 3, with_ranges(11), LeaseTransition::Changed);
+        table.set(3, 1, with_ranges(2), LeaseTransition::Changed);
+        table.set(4, 1, None, LeaseTransition::Gone(None));
+    };
+    change(&mut table);
+    assert_eq!(table.bytes(), 3 * LEASE_BYTES + 11 * 64);
+    table.truncate(1);
+    assert_eq!(table.bytes(), 2 * LEASE_BYTES);
+    change(&mut table);
+    table.applied(4, 0);
+    assert_eq!(table.bytes(), 2 * LEASE_BYTES + 10 * 64);
 }
