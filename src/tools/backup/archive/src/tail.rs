@@ -3,14 +3,14 @@
 //! The digest is a sum of SHA-256 hashes, one for each change, because a watch and the parts of a full backup deliver the same changes in
 //! different orders.
 
+use std::ops::Range;
+
 use braid_proto::pb::RestoredChange;
-use prost::Message as _;
-use ring::digest::{Context, SHA256};
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-/// Up to this many changes, and bytes, are hashed only if no later revision replaces them.
-const PENDING_MAX: usize = 128;
-const PENDING_BYTES_MAX: usize = 2 << 20;
+/// Up to this many bytes of changes are hashed only if no later revision replaces them. That is more than a transaction has by default.
+const PENDING_BYTES_MAX: usize = 4 << 20;
 
 /// A backup has no changes after `revision`, and those at it have this digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,17 +34,9 @@ impl Tail {
         Self { digest: std::array::from_fn(|at| self.digest[at].wrapping_add(other.digest[at])), ..self }
     }
 
-    fn of(revision: i64, change: &RestoredChange) -> Self {
-        let mut hash = Context::new(&SHA256);
-        if let Some(kv) = &change.kv {
-            hash.update(&(kv.key.len() as u64).to_le_bytes());
-            hash.update(&kv.key);
-            if !change.deleted {
-                hash.update([kv.create_revision, kv.version, kv.lease].map(i64::to_le_bytes).as_flattened());
-                hash.update(&kv.value);
-            }
-        }
-        let hash = hash.finish();
+    /// `change` is as [`TailBuilder::add`] encodes it.
+    fn of(revision: i64, change: &[u8]) -> Self {
+        let hash = digest(&SHA256, change);
         let (words, _) = hash.as_ref().as_chunks();
         Self { revision, digest: std::array::from_fn(|at| u32::from_le_bytes(words[at])) }
     }
@@ -54,8 +46,10 @@ impl Tail {
 #[derive(Default)]
 pub struct TailBuilder {
     hashed: Tail,
-    pending: Vec<RestoredChange>,
-    pending_bytes: usize,
+    /// The encoded changes that are not hashed yet. They are copied, because each could keep a whole block of the backup in memory.
+    pending: Vec<u8>,
+    /// Where each of them is in `pending`.
+    spans: Vec<Range<usize>>,
 }
 
 impl TailBuilder {
@@ -71,17 +65,26 @@ impl TailBuilder {
         if revision < self.revision() {
             return;
         }
-        if revision > self.revision() {
-            *self = Self::new(Tail::empty(revision));
-        } else if self.pending.len() >= PENDING_MAX || self.pending_bytes >= PENDING_BYTES_MAX {
-            *self = Self::new(self.tail());
+        if revision > self.revision() || self.pending.len() >= PENDING_BYTES_MAX {
+            self.hashed = if revision > self.revision() { Tail::empty(revision) } else { self.tail() };
+            self.pending.clear();
+            self.spans.clear();
         }
-        self.pending_bytes += change.encoded_len();
-        self.pending.push(change.clone());
+        let start = self.pending.len();
+        if let Some(kv) = &change.kv {
+            self.pending.extend((kv.key.len() as u64).to_le_bytes());
+            self.pending.extend_from_slice(&kv.key);
+            if !change.deleted {
+                self.pending.extend([kv.create_revision, kv.version, kv.lease].map(i64::to_le_bytes).as_flattened());
+                self.pending.extend_from_slice(&kv.value);
+            }
+        }
+        self.spans.push(start..self.pending.len());
     }
 
     pub fn tail(&self) -> Tail {
-        self.pending.iter().map(|change| Tail::of(self.revision(), change)).fold(self.hashed, Tail::join)
+        let changes = self.spans.iter().map(|span| Tail::of(self.revision(), &self.pending[span.clone()]));
+        changes.fold(self.hashed, Tail::join)
     }
 }
 
@@ -105,6 +108,34 @@ mod tests {
     #[test]
     fn values_with_the_same_crc_have_different_tails() {
         assert_ne!(tail([(5, 1)]), tail([(5, 2)]));
+    }
+
+    #[test]
+    fn the_digest_is_that_of_stored_backups() {
+        let mut builder = TailBuilder::default();
+        let kv =
+            KeyValue { key: "k".into(), create_revision: 2, version: 3, lease: 4, value: "v".into(), mod_revision: 5 };
+        for deleted in [false, true] {
+            builder.add(5, &RestoredChange { kv: Some(kv.clone()), deleted, ..RestoredChange::default() });
+        }
+        assert_eq!(
+            builder.tail().digest,
+            [0x04d9_0f5d, 0xda28_59b4, 0x1fa6_e566, 0x2bd2_00b6, 0x6ecd_ec29, 0xf49d_55cb, 0x01da_63e6, 0x52ac_2dc7]
+        );
+    }
+
+    #[test]
+    fn a_revision_is_hashed_early_only_if_it_is_larger_than_a_transaction() {
+        let kv = Some(KeyValue { value: vec![7; 1_000].into(), ..KeyValue::default() });
+        let change = RestoredChange { kv, ..RestoredChange::default() };
+        let [one, transaction, huge] = [1, 1_500, 10_000].map(|changes| {
+            let mut builder = TailBuilder::default();
+            (0..changes).for_each(|_| builder.add(5, &change));
+            builder
+        });
+        assert_eq!(transaction.hashed, Tail::empty(5));
+        assert!(huge.pending.len() < PENDING_BYTES_MAX);
+        assert_eq!(huge.tail().digest, one.tail().digest.map(|word| word.wrapping_mul(10_000)));
     }
 
     #[test]
