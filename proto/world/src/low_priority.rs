@@ -1,8 +1,9 @@
 //! Long work that is not urgent, on threads with low priority.
 
 use std::io;
+use std::sync::LazyLock;
 
-use tokio::sync::oneshot;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::world;
 
@@ -18,21 +19,21 @@ pub fn lower_priority() {
     }
 }
 
-/// Does `work` on a thread of its own, with low priority.
+/// Does `work` on another thread, with low priority. Such a thread waits some seconds for more work: a new one for each page of a backup
+/// would also have to fault all its memory in.
 ///
 /// # Errors
-/// The machine cannot start another thread, or `work` has panicked.
+/// The pool of threads cannot be created, or `work` has panicked.
 #[allow(clippy::disallowed_methods, reason = "in a simulation it is a task")]
 pub async fn at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    /// Only its blocking threads are used.
+    static POOL: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
+        Builder::new_current_thread().thread_name("unhurried").on_thread_start(lower_priority).build()
+    });
     if world::is_simulated() {
         return world::off_thread(work).await.map_err(io::Error::other);
     }
-    let (sender, receiver) = oneshot::channel();
-    std::thread::Builder::new().name("unhurried".to_owned()).spawn(move || {
-        lower_priority();
-        _ = sender.send(work());
-    })?;
-    receiver.await.map_err(io::Error::other)
+    POOL.as_ref().map_err(io::Error::other)?.spawn_blocking(work).await.map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -46,5 +47,14 @@ mod tests {
         assert_eq!(at_low_priority(priority).await.expect("room"), before.max(NICENESS));
         assert_eq!(priority(), before, "other threads keep theirs");
         assert!(at_low_priority(|| panic!("it was to fail")).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn threads_are_used_again() {
+        let mut threads = std::collections::HashSet::new();
+        for _ in 0..200 {
+            threads.insert(at_low_priority(|| std::thread::current().id()).await.expect("room"));
+        }
+        assert!(threads.len() < 50, "{} threads", threads.len());
     }
 }
