@@ -5,7 +5,7 @@
 //! |---|---|
 //! | talk to endpoints | `client` (connections, and what an error means), `session` (retries idempotent calls), `keep_alive` |
 //! | fill a cluster, read it back | `dataset` (Kubernetes-like objects), `keys` (numbered keys), `loader`, `verify`; `backup` for `braid restore` |
-//! | measure | `measure` has the names of all measurements; `workload` and `runner` for operations, `watch`; `report` |
+//! | measure | `measure` has the names of all measurements; `workload` and `runner` for operations, `watch`; `report`; `sync_probe` for stalls of the disk |
 //! | measure two systems side by side | `compare` |
 //! | run clusters | `process` (start, kill, pause), `cluster` (every local cluster, with its logs and memory limits) |
 //! | record what clients see, for a judge | `serializability`, `writer`, `differential`, `faults::watch_churn` (watches) |
@@ -54,6 +54,7 @@ pub mod runner;
 pub mod scale;
 pub mod serializability;
 pub mod session;
+mod sync_probe;
 pub mod verify;
 pub mod wait_times;
 pub mod watch;

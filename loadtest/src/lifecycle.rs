@@ -15,6 +15,7 @@ use anyhow::{Context, ensure};
 use tokio::time::Instant;
 
 use crate::cluster::{Binary, ClusterSetup};
+use crate::sync_probe::SyncProbe;
 
 mod backup;
 mod ledger;
@@ -92,8 +93,8 @@ pub async fn run(
     let has_backup = phases.contains(&LifecyclePhase::Backup) || manifest.backed_up.is_some();
     ensure!(has_backup || !restores, "--phases: restore needs backup");
     let servers = LifecycleCluster::start(binary, plan, directory, manifest).await?;
-    let mut run =
-        LifecycleRun { plan, servers, standby_directory, objects: ObjectGenerator::new(report.shape), report, on_row };
+    let (objects, syncs) = (ObjectGenerator::new(report.shape), SyncProbe::start(directory)?);
+    let mut run = LifecycleRun { plan, servers, standby_directory, objects, syncs, report, on_row };
     let must_load = (run.servers.manifest.loaded_regions.len() as u64) < run.report.shape.regions;
     if must_load {
         run.load().await?;
@@ -121,6 +122,7 @@ struct LifecycleRun<'a> {
     servers: LifecycleCluster<'a>,
     standby_directory: &'a Path,
     objects: ObjectGenerator,
+    syncs: SyncProbe,
     report: &'a mut LifecycleReport,
     on_row: &'a dyn Fn(&PhaseResult),
 }
@@ -270,6 +272,8 @@ impl LifecycleRun<'_> {
 
     async fn begin(&mut self, phase: LifecyclePhase) -> CounterSample {
         self.servers.activity = phase.name();
+        // Earlier syncs do not belong to this phase.
+        self.syncs.take_longest_ms();
         self.servers.read().await
     }
 
@@ -281,7 +285,7 @@ impl LifecycleRun<'_> {
         outcome: anyhow::Result<Instant>,
     ) -> PhaseResult {
         let length = outcome.as_ref().map_or_else(|_| before.at.elapsed(), |end| *end - before.at);
-        let mut error = outcome.err();
+        let (mut error, max_sync_ms) = (outcome.err(), self.syncs.take_longest_ms());
         if !matches!(
             phase,
             LifecyclePhase::Steady
@@ -296,6 +300,7 @@ impl LifecycleRun<'_> {
             phase: phase.name(),
             start_seconds: (before.at - self.servers.started).as_secs_f64(),
             seconds: length.as_secs_f64(),
+            max_sync_ms,
             cost: self.servers.read().await.since(before),
             footprint: self.servers.footprint().await.ok(),
             commands: std::mem::take(&mut self.servers.command_runs),

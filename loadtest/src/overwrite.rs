@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cluster::Binary;
 use crate::histogram::Latencies;
+use crate::sync_probe::SyncProbe;
 
 pub mod chart;
 mod manifest;
@@ -138,7 +139,7 @@ impl<T: FnMut(&str)> OverwriteRun<'_, T> {
         let name = phase.map_or_else(|| "load".to_owned(), |phase| phase.to_string());
         (self.tell)(&format!("\n{name}\n{}", table::HEAD));
         let time = phase.map_or(self.plan.load_time, OverwritePhase::time);
-        let first = self.servers.sample().await?;
+        let (syncs, first) = (SyncProbe::start(self.dir)?, self.servers.sample().await?);
         let progress = Arc::new(TrafficProgress::default());
         let mut clients = self.start_clients(phase, time, Arc::clone(&progress))?;
         let (mut before, mut whole, mut heap_max) = (first.clone(), TrafficStats::default(), 0);
@@ -176,7 +177,7 @@ impl<T: FnMut(&str)> OverwriteRun<'_, T> {
         // After an error, the windows up to it still count.
         if before.at > first.at {
             let whole = OverwriteWindow::new(self.origin, &first, &before, &whole, heap_max);
-            let total = PhaseTotal::new(name, self.plan, whole, &first, &before);
+            let total = PhaseTotal::new(name, self.plan, whole, &first, &before, syncs.take_longest_ms());
             (self.tell)(&table::total(&total));
             self.report.phases.push(total);
         }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use braid_world::resource_limits;
 use procfs::ProcResult;
 use procfs::process::{FDTarget, Process, Stat, Status};
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
@@ -148,9 +149,27 @@ pub fn heap_bytes(pid: u32) -> anyhow::Result<u64> {
     status_bytes(pid, |status| status.rssanon)
 }
 
-/// Bytes that a process has had written to disks since its start. A page counts again each time it is changed after a sync.
-pub fn bytes_to_disk(pid: u32) -> anyhow::Result<u64> {
+/// Bytes of cached files that a process has changed since its start. The kernel counts a whole folio, which has up to 2 MiB, for the first
+/// change after each sync. So this can be several times what the disk receives: see [`BlockWrites`].
+pub fn dirtied_bytes(pid: u32) -> anyhow::Result<u64> {
     Ok(read(pid, Process::io)?.write_bytes)
+}
+
+/// What the block layer had received at one moment from this program's control group, which includes its servers, or from the machine.
+#[derive(Debug, Clone, Copy)]
+pub struct BlockWrites(Option<u64>);
+
+impl BlockWrites {
+    /// The total up to now.
+    pub fn read() -> Self {
+        Self(resource_limits::block_writes(Path::new("/")))
+    }
+
+    /// What servers have written since `before`, if their [`dirtied_bytes`] have grown by `dirtied`. Both counters are upper bounds. That of
+    /// the block layer is exact unless other processes of the group write too.
+    pub fn since(self, before: Self, dirtied: u64) -> u64 {
+        self.0.zip(before.0).map_or(dirtied, |(now, before)| dirtied.min(now.saturating_sub(before)))
+    }
 }
 
 /// Bytes that a process has read from disks since its start, without those from the kernel's cache.
@@ -351,6 +370,12 @@ mod tests {
         let bytes = disk_bytes(dir.path()).unwrap();
         assert!((1 << 20..3 << 20).contains(&bytes), "{bytes}");
         assert_eq!(disk_bytes(&dir.path().join("absent")).unwrap(), 0);
+    }
+
+    #[test]
+    fn written_bytes_are_the_lower_of_both_counters() {
+        let since = |now, dirtied| BlockWrites(now).since(BlockWrites(Some(100)), dirtied);
+        assert_eq!([since(Some(104), 2_048), since(Some(900), 8), since(None, 8)], [4, 8, 8]);
     }
 
     #[test]

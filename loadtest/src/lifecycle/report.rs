@@ -43,6 +43,8 @@ pub struct PhaseResult {
     pub max_ms: Option<f64>,
     /// From the start of a write to its watch event.
     pub max_event_ms: Option<f64>,
+    /// The longest of the bare syncs that ran beside the phase, on the same disk.
+    pub max_sync_ms: Option<f64>,
     /// Requests that took over 100 ms.
     pub slow_requests: u64,
     /// Writes whose events took over 100 ms.
@@ -128,6 +130,7 @@ pub struct PhaseCost {
     /// Bytes of raft snapshots that were received, including abandoned ones.
     pub bytes_moved: u64,
     pub disk_read_bytes: u64,
+    /// See [`crate::resources::BlockWrites`].
     pub disk_written_bytes: u64,
     pub cpu_seconds: f64,
     pub store_cpu_seconds: f64,
@@ -214,6 +217,9 @@ impl fmt::Display for PhaseResult {
         }
         if let Some(longest) = self.max_event_ms {
             write!(f, "; watch events: longest {longest:.0} ms, {} over 100 ms", self.slow_events)?;
+        }
+        if let Some(longest) = self.max_sync_ms {
+            write!(f, "\n  bare syncs of the same disk: longest {longest:.0} ms")?;
         }
         if let Some((p99, ratio)) = self.control_p99_ms.zip(self.control_p99_ratio) {
             let failed = self.control_failed_requests;

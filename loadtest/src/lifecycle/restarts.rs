@@ -14,6 +14,7 @@ use super::small_cluster::{SmallCluster, TIMEOUT};
 use super::traffic::TrafficWindow;
 use crate::cluster::{Binary, ClusterSetup, MemberProcess, System};
 use crate::faults::leaders;
+use crate::sync_probe::SyncProbe;
 use crate::{markdown, metrics};
 
 const SERVERS: usize = 3;
@@ -32,7 +33,7 @@ pub struct RestartsPlan {
 
 /// The first lines of the Markdown table.
 pub fn header() -> String {
-    let titles = "Event | System | Requests | p99, ms | Longest request, ms | Longest watch event, ms | Requests over 100 ms | Failed";
+    let titles = "Event | System | Requests | p99, ms | Longest request, ms | Longest watch event, ms | Longest bare sync, ms | Requests over 100 ms | Failed";
     markdown::table_header(2, titles)
 }
 
@@ -48,14 +49,16 @@ pub async fn run(binary: &Binary, plan: RestartsPlan, directory: &Path, on_row: 
         ("Rolling restart", Action::Restart, 0..SERVERS),
     ] {
         let (leader, mut window) = (leaders::of_cluster(&servers.cluster).await?, TrafficWindow::default());
+        let syncs = SyncProbe::start(directory)?;
         for victim in victims {
             measure(&mut servers, plan, action, (leader + victim) % SERVERS, &mut window).await.context(name)?;
         }
-        let [p99, request, event] = [window.millis(0.99), window.millis(1.0), window.longest_event_millis()]
-            .map(|millis| millis.map_or_else(|| "-".to_owned(), |millis| format!("{millis:.0}")));
+        let [p99, request, event, sync] =
+            [window.millis(0.99), window.millis(1.0), window.longest_event_millis(), syncs.take_longest_ms()]
+                .map(|millis| millis.map_or_else(|| "-".to_owned(), |millis| format!("{millis:.0}")));
         let (system, count, slow) = (binary.system, window.latencies.count(), window.slow_requests);
         let failed: u64 = window.errors.values().sum();
-        on_row(&format!("| {name} | {system} | {count} | {p99} | {request} | {event} | {slow} | {failed} |"));
+        on_row(&format!("| {name} | {system} | {count} | {p99} | {request} | {event} | {sync} | {slow} | {failed} |"));
         window.errors.iter().for_each(|(error, count)| eprintln!("  {count} failed with: {error}"));
     }
     Ok(())

@@ -22,7 +22,7 @@ use crate::client::EndpointAddress;
 use crate::cluster::{Binary, ClusterSetup, MemberProcess, ProcessCluster, ProcessRole, RunningCommand};
 use crate::metrics::{self, ScrapedMetrics};
 use crate::process::free_port;
-use crate::resources::{self, CpuTimes};
+use crate::resources::{self, BlockWrites, CpuTimes};
 use crate::session::{SessionPool, SessionRetryPolicy};
 
 pub(super) const INITIAL_STORES: usize = 3;
@@ -59,6 +59,7 @@ pub(super) struct LifecycleCluster<'a> {
 pub(super) struct CounterSample {
     pub at: Instant,
     counters: Vec<PhaseCost>,
+    block_writes: BlockWrites,
     threads: CpuTimes,
 }
 
@@ -365,6 +366,7 @@ impl<'a> LifecycleCluster<'a> {
         }
         CounterSample {
             counters: self.counters.values().cloned().collect(),
+            block_writes: BlockWrites::read(),
             threads: self.threads(),
             at: Instant::now(),
         }
@@ -412,7 +414,7 @@ impl CounterSample {
             copies: count(|cost| cost.copies),
             bytes_moved: count(|cost| cost.bytes_moved),
             disk_read_bytes: count(|cost| cost.disk_read_bytes),
-            disk_written_bytes: count(|cost| cost.disk_written_bytes),
+            disk_written_bytes: self.block_writes.since(before.block_writes, count(|cost| cost.disk_written_bytes)),
             cpu_seconds: seconds(|cost| cost.cpu_seconds),
             store_cpu_seconds: seconds(|cost| cost.store_cpu_seconds),
             thread_cpu_seconds: threads.map(|(name, time)| (name, time.as_secs_f64())).collect(),
@@ -466,7 +468,7 @@ async fn read_counters(server: &MemberProcess, total: &mut PhaseCost) -> anyhow:
     total.cpu_seconds = resources::cpu_time(pid)?.as_secs_f64();
     total.store_cpu_seconds = if server.role == ProcessRole::Store { total.cpu_seconds } else { 0.0 };
     total.disk_read_bytes = resources::bytes_from_disk(pid)?;
-    total.disk_written_bytes = resources::bytes_to_disk(pid)?;
+    total.disk_written_bytes = resources::dirtied_bytes(pid)?;
     let page = ScrapedMetrics::read(&server.client).await?;
     total.failed_operators = page.sum_with("braid_placement_operators_ended_total", r#"end="failed""#);
     total.copies = page.sum("braid_raft_snapshots_received_total");

@@ -37,6 +37,7 @@ pub struct OverwriteWindow {
     pub cpu_seconds: f64,
     /// CPU time of this program.
     pub client_cpu_seconds: f64,
+    /// Bytes written to disks: see [`crate::resources::BlockWrites`].
     pub written_bytes: u64,
     /// Bytes read from disks.
     pub read_bytes: u64,
@@ -72,6 +73,8 @@ pub struct PhaseTotal {
     pub read_bytes_each: Option<f64>,
     /// Bytes that one server wrote for each byte of keys and values that was put.
     pub written_per_byte: Option<f64>,
+    /// The longest of the bare syncs that ran beside it, on the same disk.
+    pub max_sync_ms: Option<f64>,
     /// CPU time of the servers' threads by their names, without threads that have ended.
     pub thread_seconds: BTreeMap<String, f64>,
 }
@@ -124,7 +127,7 @@ impl OverwriteWindow {
             errors: tally.errors.clone(),
             cpu_seconds: cpu.servers.unwrap_or_default().as_secs_f64(),
             client_cpu_seconds: cpu.client.as_secs_f64(),
-            written_bytes: after.written_bytes - before.written_bytes,
+            written_bytes: after.block_writes.since(before.block_writes, after.dirtied_bytes - before.dirtied_bytes),
             read_bytes: after.read_bytes - before.read_bytes,
             heap_bytes,
             resident_bytes: after.resident_bytes,
@@ -155,6 +158,7 @@ impl PhaseTotal {
         whole: OverwriteWindow,
         before: &ResourceSample,
         after: &ResourceSample,
+        max_sync_ms: Option<f64>,
     ) -> Self {
         let threads = after.cpu.since(&before.cpu).groups;
         let bytes_put = whole.keys_put * plan.records.entry_bytes();
@@ -165,6 +169,7 @@ impl PhaseTotal {
             written_per_byte: per(whole.written_bytes as f64, bytes_put * plan.servers as u64),
             thread_seconds: threads.into_iter().map(|(name, time)| (name, time.as_secs_f64())).collect(),
             whole,
+            max_sync_ms,
         }
     }
 }

@@ -14,7 +14,7 @@ use super::traffic::STUCK;
 use crate::client::{prefix_end, range};
 use crate::cluster::{Binary, ClusterSetup, MemoryCgroup, ProcessCluster, System};
 use crate::metrics::ScrapedMetrics;
-use crate::resources::{self, CpuTimes};
+use crate::resources::{self, BlockWrites, CpuTimes};
 
 /// How long the metrics pages may take.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,7 +32,8 @@ pub(super) struct OverwriteCluster {
 pub(super) struct ResourceSample {
     pub at: Instant,
     pub cpu: CpuTimes,
-    pub written_bytes: u64,
+    pub dirtied_bytes: u64,
+    pub block_writes: BlockWrites,
     pub read_bytes: u64,
     pub resident_bytes: u64,
     pub memory_bytes: Option<u64>,
@@ -93,7 +94,8 @@ impl OverwriteCluster {
         Ok(ResourceSample {
             at: Instant::now(),
             cpu: CpuTimes::read(&pids)?,
-            written_bytes: each(resources::bytes_to_disk).sum::<anyhow::Result<u64>>()?,
+            dirtied_bytes: each(resources::dirtied_bytes).sum::<anyhow::Result<u64>>()?,
+            block_writes: BlockWrites::read(),
             read_bytes: each(resources::bytes_from_disk).sum::<anyhow::Result<u64>>()?,
             resident_bytes: most(each(resources::resident_bytes))?.unwrap_or(0),
             memory_bytes: most(limits.map(MemoryCgroup::used_bytes))?,

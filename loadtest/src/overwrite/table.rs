@@ -11,7 +11,7 @@ pub(super) const MIB: f64 = 1_048_576.0;
 /// The name of a figure, its decimal places, and its value if the phase has it.
 type TableFigure = (&'static str, usize, fn(&PhaseTotal) -> Option<f64>);
 
-const FIGURES: [TableFigure; 20] = [
+const FIGURES: [TableFigure; 21] = [
     ("seconds", 1, |it| Some(it.whole.seconds)),
     ("keys put a second", 0, |it| of_puts(it, it.whole.rate(it.whole.keys_put))),
     ("p99 of puts, ms", 1, |it| of_puts(it, it.whole.puts.p99_us / 1e3)),
@@ -19,6 +19,7 @@ const FIGURES: [TableFigure; 20] = [
     ("gets a second", 0, |it| of_gets(it, it.whole.rate(it.whole.gets.count))),
     ("p99 of gets, ms", 1, |it| of_gets(it, it.whole.gets.p99_us / 1e3)),
     ("longest get, ms", 1, |it| of_gets(it, it.whole.gets.max_us / 1e3)),
+    ("longest bare sync, ms", 1, |it| it.max_sync_ms),
     ("refused", 0, |it| Some(it.whole.refused as f64)),
     ("failed", 0, |it| Some(it.whole.failed as f64)),
     ("wrong values", 0, |it| of_gets(it, it.whole.wrong as f64)),

@@ -1,4 +1,5 @@
-//! How much memory and CPU this process may use: what the machine has, or less by the limits of its control groups.
+//! How much memory and CPU this process may use: what the machine has, or less by the limits of its control groups. Also what
+//! these groups have used.
 
 use std::path::{Path, PathBuf};
 
@@ -22,6 +23,23 @@ pub fn cores() -> f64 {
 pub(crate) fn throttling(root: &Path) -> [u64; 2] {
     let stat = cpu_quota(root).map(|(_, group)| read(&group, "cpu.stat")).unwrap_or_default();
     ["nr_throttled ", "nr_periods "].map(|name| field(&stat, name))
+}
+
+/// Bytes that the block layer has received for writing, by the files below `root`: from the smallest control group of this process that
+/// counts them, or else from the whole machine. The kernel has no such counter for a process.
+pub fn block_writes(root: &Path) -> Option<u64> {
+    let sum = |text: String, name: &str| -> u64 {
+        text.split(name).skip(1).filter_map(|rest| rest.split_whitespace().next()?.parse::<u64>().ok()).sum()
+    };
+    let of_group = |group: PathBuf| {
+        // Version 1 may count nothing unless the group has a limit.
+        let has_limit = !read(&group, "blkio.throttle.write_bps_device").trim().is_empty();
+        let (file, name) =
+            if has_limit { ("blkio.throttle.io_service_bytes_recursive", " Write ") } else { ("io.stat", " wbytes=") };
+        Some(sum(std::fs::read_to_string(group.join(file)).ok()?, name))
+    };
+    let of_machine = || Some(field(&read(root, "proc/vmstat"), "pgpgout ") << 10).filter(|bytes| *bytes > 0);
+    groups(root, "blkio").into_iter().find_map(of_group).or_else(of_machine)
 }
 
 /// The lowest quota, and the directory of its group.
@@ -77,6 +95,24 @@ mod tests {
 
     fn quota(groups: &str, files: &[(&str, &str)]) -> Option<f64> {
         cpu_quota(machine(groups, files).path()).map(|(quota, _)| quota)
+    }
+
+    #[test]
+    fn block_writes_are_those_of_the_smallest_group_that_counts_them_or_of_the_machine() {
+        let written = |groups, files: &[(&str, &str)]| {
+            let root = machine(groups, files);
+            std::fs::write(root.path().join("proc/vmstat"), "pgpgin 5\npgpgout 3\n").unwrap();
+            block_writes(root.path())
+        };
+        let new =
+            [("a/io.stat", "8:0 rbytes=1 wbytes=20 rios=3\n8:16 rbytes=4 wbytes=500"), ("io.stat", "8:0 wbytes=999")];
+        assert_eq!(written("0::/a/b", &new), Some(520));
+        let old = |limit| {
+            let counter = ("blkio/a/blkio.throttle.io_service_bytes_recursive", "8:0 Read 1\n8:0 Write 70\nTotal 71");
+            written("7:blkio:/a\n0::/", &[counter, ("blkio/a/blkio.throttle.write_bps_device", limit)])
+        };
+        assert_eq!([old("8:0 1000000"), old("")], [Some(70), Some(3 << 10)]);
+        assert_eq!(block_writes(machine("0::/", &[]).path()), None);
     }
 
     #[test]

@@ -43,7 +43,10 @@ struct KernelCounters {
     machine: [u64; 2],
     /// See [`resource_limits::throttling`].
     throttling: [u64; 2],
+    /// Read from disks, and changed in the page cache.
     disk_bytes: [u64; 2],
+    /// See [`resource_limits::block_writes`].
+    block_writes: Option<u64>,
 }
 
 /// A thread, or the whole process.
@@ -97,6 +100,7 @@ impl KernelCounters {
             machine: KernelStats::current().map(|stats| busy_and_total(&stats.total)).unwrap_or_default(),
             throttling: resource_limits::throttling(Path::new("/")),
             disk_bytes: io.map(|io| [io.read_bytes, io.write_bytes]).unwrap_or_default(),
+            block_writes: resource_limits::block_writes(Path::new("/")),
         }
     }
 
@@ -109,6 +113,10 @@ impl KernelCounters {
         let grown = |now: [u64; 2], earlier: [u64; 2]| [0, 1].map(|at| now[at].saturating_sub(earlier[at]) as f64);
         let [busy, all] = grown(self.machine, before.machine);
         let [throttled, periods] = grown(self.throttling, before.throttling);
+        let [read, dirtied] = grown(self.disk_bytes, before.disk_bytes);
+        // Both are upper bounds: a small write counts as a whole folio of the page cache, and other processes may share the control group.
+        let block_writes = self.block_writes.zip(before.block_writes).map(|(now, earlier)| now.saturating_sub(earlier));
+        let written = block_writes.map_or(dirtied, |bytes| dirtied.min(bytes as f64));
         let threads = self.threads.iter().map(|(id, task)| (task.name.clone(), cpu(task, before.threads.get(id))));
         ResourceUsage {
             cpu_percent: self.process.as_ref().map(|process| cpu(process, before.process.as_ref())),
@@ -116,7 +124,7 @@ impl KernelCounters {
             threads: threads.collect(),
             machine_percent: (100.0 * busy / all.max(1.0)).min(100.0) as u32,
             throttled_percent: (100.0 * throttled / periods.max(PERIODS_PER_SECOND * seconds)).round() as u32,
-            disk_bytes_per_second: grown(self.disk_bytes, before.disk_bytes).map(|bytes| (bytes / seconds) as u64),
+            disk_bytes_per_second: [read, written].map(|bytes| (bytes / seconds) as u64),
         }
     }
 }
@@ -165,6 +173,7 @@ mod tests {
             machine: [1_500, 2_000],
             throttling: [3, 4],
             disk_bytes: [0, 5_000],
+            block_writes: Some(1_000),
         };
         let expected = ResourceUsage {
             cpu_percent: Some(40.0),
@@ -175,5 +184,7 @@ mod tests {
             disk_bytes_per_second: [0, 500],
         };
         assert_eq!(after.since(&before, 0.5), expected);
+        let before = KernelCounters { block_writes: Some(200), ..before };
+        assert_eq!(after.since(&before, 0.5).disk_bytes_per_second, [0, 80], "the block layer has received less");
     }
 }
