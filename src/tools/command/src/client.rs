@@ -293,6 +293,11 @@ impl CommandClient {
         self.server(0).session(&self.user, false).await
     }
 
+    /// How many endpoints [`Self::call_round_robin`] spreads calls over.
+    pub fn endpoint_count(&self) -> usize {
+        self.servers.len()
+    }
+
     /// The endpoint that answered last.
     pub fn url(&self) -> &Url {
         &self.server(0).url

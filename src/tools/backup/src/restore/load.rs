@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use braid_control::pb::{
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AuthUserGrantRoleRequest;
 use braid_world::backoff::Backoff;
-use braid_world::world;
+use braid_world::{resource_limits, world};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
@@ -44,8 +45,13 @@ use super::{by_key, increments};
 use crate::backup::point_in_time::UNKNOWN_TTL;
 use crate::backup::warn;
 
-/// Key ranges that are loaded in parallel. Each needs memory for four parts, and about 90 MiB with what the allocator retains.
-const TASKS_AT_ONCE: usize = 4;
+/// Key ranges that are loaded in parallel through one endpoint.
+const TASKS_PER_ENDPOINT: usize = 4;
+/// With several endpoints, this machine needs so much memory for each key range. A range holds four parts, which is about 90 MiB with what
+/// the allocator retains.
+const MEMORY_PER_TASK: u64 = 256 << 20;
+/// The same for its cores. A range mostly waits for the cluster.
+const TASKS_PER_CORE: f64 = 4.0;
 /// A part becomes a file in RocksDB, so a proxy with little memory gets fewer at a time rather than tiny ones.
 const PART_BYTES_MIN: usize = 4 << 20;
 const PART_BYTES_MAX: usize = 8 << 20;
@@ -240,8 +246,14 @@ impl RestoreTarget {
         begun: &RestoreProgress,
         bar: &ProgressBar,
     ) -> Result<Option<u64>> {
-        let at_once = (bytes_max / PART_BYTES_MIN).clamp(1, TASKS_AT_ONCE);
-        let part_bytes = (bytes_max / at_once).clamp(PART_BYTES_MIN, PART_BYTES_MAX);
+        let per_endpoint = (bytes_max / PART_BYTES_MIN).clamp(1, TASKS_PER_ENDPOINT);
+        let part_bytes = (bytes_max / per_endpoint).clamp(PART_BYTES_MIN, PART_BYTES_MAX);
+        // A simulation must not depend on the machine.
+        let (cores, memory) = match world::is_simulated() {
+            true => (1.0, 0),
+            false => (resource_limits::cores(), resource_limits::memory(Path::new("/")).unwrap_or(0)),
+        };
+        let at_once = tasks_at_once(per_endpoint, self.client.endpoint_count(), cores, memory);
         // The first key that each unfinished task may not have loaded completely.
         let next_keys: RefCell<BTreeMap<usize, Bytes>> =
             RefCell::new(tasks.iter().map(|task| task.start.clone()).enumerate().collect());
@@ -409,6 +421,12 @@ impl RestoreTarget {
     }
 }
 
+/// How many key ranges are loaded in parallel from a machine with these `cores` and bytes of `memory`.
+fn tasks_at_once(per_endpoint: usize, endpoints: usize, cores: f64, memory: u64) -> usize {
+    let affordable = ((cores * TASKS_PER_CORE) as usize).min((memory / MEMORY_PER_TASK) as usize);
+    affordable.clamp(per_endpoint, per_endpoint * endpoints)
+}
+
 pub fn service(session: &EndpointSession) -> RestorationClient<Channel> {
     RestorationClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX)
 }
@@ -452,5 +470,19 @@ impl<T, R> ReadAhead<T, R> {
 
     pub async fn end(self) -> Result<R> {
         self.thread.await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_endpoints_load_more_ranges_as_far_as_the_machine_allows() {
+        let large = |endpoints| tasks_at_once(4, endpoints, 8.0, 64 << 30);
+        assert_eq!([1, 3, 100].map(large), [4, 12, 32]);
+        let with_mib = |mib: u64| tasks_at_once(4, 3, 8.0, mib << 20);
+        assert_eq!([0, 512, 2_048].map(with_mib), [4, 4, 8]);
+        assert_eq!(tasks_at_once(1, 3, 8.0, 64 << 30), 3, "proxies with little memory get one range each");
     }
 }
