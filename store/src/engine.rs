@@ -20,6 +20,7 @@
 //! - A history row says from when to when it was valid, so when RocksDB compacts, it can decide from the row alone whether to drop it
 //!   (`compaction_filter`). A delete leaves no row that hides older ones. Readers compare with the `compaction_boundary` afterwards.
 //! - Restored keys that the region never had arrive as files of rows (`ingest`).
+//! - Files of the last level end where the store's replicas do, so that a replica that arrives is written once (`file_cuts`).
 //! - Lease records are stored beside the data, and so is an index of the live records that have a lease (`lease_records`, `lease_index`).
 //!
 //! Deliberately absent: numbers, leadership, writes in flight, and retries of failed reads (damage is reported, not hidden).
@@ -33,6 +34,7 @@ mod count_cache;
 mod counts;
 mod current_reads;
 mod events;
+mod file_cuts;
 mod hash;
 mod ingest;
 mod iterator;
@@ -69,6 +71,7 @@ pub use events::{
     ChangeReadAhead, EventCursor, EventPage, FrontierSnapshot, HistoryQuota, PastEvent, client_key_value,
     covered_revision, page_changes,
 };
+pub use file_cuts::RegionBorders;
 pub use hash::HashError;
 pub use ingest::build_ingest_rows;
 pub use key::{ATTACHED, CountsPart, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};
@@ -76,8 +79,8 @@ pub use lease_index::{build_lease_index, delete_lease_index, is_indexed};
 pub use lease_pages::LeasePages;
 pub use merge::merge;
 pub use options::{
-    EngineOptions, HISTORY_FILE_BYTES, buffer, column_families, data_ranges, file_options, record_ranges,
-    use_tiny_levels,
+    EngineOptions, LARGE_FAMILIES, LAST_LEVEL, buffer, column_families, data_ranges, file_bytes, file_options,
+    record_ranges, small_file_bytes, use_tiny_levels,
 };
 pub use read_view::{QUICK_RECORDS_MAX, ReadView, SameRegionFn, ScanLimit, quick_records_max};
 pub use recovery::{each_live, live_record, mark_recovered_region, next_attached};

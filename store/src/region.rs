@@ -31,6 +31,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::busy_time::BusyTime;
+use crate::disk::space::TOO_MANY_LONG_KEYS;
 use crate::engine::RegionData;
 use crate::load::LoadRecorder;
 use crate::request_scope::RequestScope;
@@ -204,10 +205,13 @@ impl RegionPeer {
             return;
         }
         let shortage = self.context.space.shortage(&self.handle);
+        let rejection = match shortage {
+            Shortage::None => self.context.space.long_keys.rejects(&command).then(|| etcd_error(TOO_MANY_LONG_KEYS)),
+            _ => no_space_response(&command, shortage),
+        };
         // Only the leader decides, because the caller takes this for the region's final answer.
-        if shortage != Shortage::None
-            && span_ok
-            && let Some(response) = no_space_response(&command, shortage)
+        if span_ok
+            && let Some(response) = rejection
             && let Ok(term) = self.serving_term(RequestScope { epoch, keys: &[] })
         {
             return self.reply_if_leader(reply, term, response);

@@ -12,6 +12,7 @@ use braid_rows::{ColumnFamilyDescriptor, DB, Options, WriteBatch};
 use braid_store_core::entry::DecodedTxns;
 use bytes::Bytes;
 
+use crate::disk::reclaim::make_way;
 use crate::engine::{self, EngineOptions};
 use crate::regions::RegionRegistry;
 
@@ -65,6 +66,15 @@ impl StateMachine for KvStateMachine {
 
     fn file_options(&self, family: &str) -> Options {
         engine::file_options(family)
+    }
+
+    fn before_ingest(&self, db: &DB, region: &Region, manifest: &SnapshotManifest) {
+        let files = |cf: &'static str| manifest.files.iter().filter(move |file| file.cf == cf);
+        for range in engine::data_ranges(region).iter().filter(|range| engine::LARGE_FAMILIES.contains(&range.cf)) {
+            if let Err(error) = make_way(db, range, files(range.cf).map(|file| file.bytes).sum()) {
+                tracing::warn!(region = %region.region_id(), %error, "failed to cut an SST file; compactions will rewrite the new replica");
+            }
+        }
     }
 
     fn opened(&self, db: &Arc<DB>) -> Result<(), String> {

@@ -115,6 +115,9 @@ pub trait StateMachine: Send + Sync + 'static {
         options
     }
 
+    /// The files of a raft snapshot are about to be ingested for `region`, which had no replica here.
+    fn before_ingest(&self, _db: &DB, _region: &Region, _manifest: &SnapshotManifest) {}
+
     /// Called once at start, before anything is read or replaced. An error says why the directory cannot be used.
     ///
     /// # Errors

@@ -165,6 +165,9 @@ pub(crate) fn replace_data(
             clear(db, &range)?;
         }
     }
+    if replaced.is_none() {
+        machine.before_ingest(db, region, manifest);
+    }
     let links = dir.join("links");
     let named = |error: std::io::Error| format!("{}: {error}", dir.display());
     if links.exists() {

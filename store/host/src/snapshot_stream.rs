@@ -9,8 +9,6 @@ use futures::executor::block_on;
 use tokio::sync::{mpsc, watch};
 use tokio::task::unconstrained;
 
-/// Most bytes of one chunk. Request threads handle a chunk without yielding.
-pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 /// Most raft snapshots that a host sends at a time.
 const SNAPSHOTS_MAX: usize = 2;
 const CANCELLED: &str = "the snapshot is no longer needed";

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::backend::{DbBackend, RocksBackend};
 use crate::salvage::journal;
 use crate::write_buffer::CacheInvalidation;
-use crate::{CfHandle, DB, Error, Options, memory};
+use crate::{CfHandle, DB, Error, memory};
 
 /// Directory in the database's own, for files that are being added to it or made from it.
 pub(crate) const TEMP_SST_DIR: &str = "passing";
 
 impl DB {
-    /// Adds the rows in files that [`TableWriter`] has written, and removes the files. The rows then survive a power failure.
+    /// Adds the rows in files that [`crate::TableWriter`] has written, and removes the files. The rows then survive a power failure.
     ///
     /// # Errors
     /// If one of them cannot be read or added.
@@ -76,22 +76,6 @@ impl DB {
         }
     }
 
-    /// Makes a file of rows for [`Self::ingest_sst`], of this or another database of the same kind. `write` adds the rows, in order.
-    pub fn build_sst(
-        &self,
-        options: &Options,
-        write: impl FnOnce(&mut TableWriter<'_>) -> Result<(), String>,
-    ) -> Result<Vec<u8>, String> {
-        let path = self.temp_sst_file()?;
-        let made = || {
-            let mut table = self.table_writer(&path.0, options)?;
-            write(&mut table)?;
-            table.finish()?;
-            std::fs::read(&path.0).map_err(|error| path.wrong(&error))
-        };
-        made()
-    }
-
     /// Adds the rows in a file that [`Self::build_sst`] has made. They then survive a power failure, even if rows that were written before
     /// do not.
     ///
@@ -105,25 +89,13 @@ impl DB {
         })
     }
 
-    fn temp_sst_file(&self) -> Result<TempSstFile, String> {
+    pub(crate) fn temp_sst_file(&self) -> Result<TempSstFile, String> {
         /// Distinguishes the files of one process.
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let directory = self.path().join(TEMP_SST_DIR);
         std::fs::create_dir_all(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         Ok(TempSstFile(directory.join(format!("{number}.sst"))))
-    }
-
-    /// Starts a file of rows at `path`, for this or another database of the same kind.
-    pub fn table_writer<'a>(&self, path: &Path, options: &'a Options) -> Result<TableWriter<'a>, String> {
-        match &self.backend {
-            DbBackend::Disk(_) => {
-                let file = rocksdb::SstFileWriter::create(options);
-                file.open(path).map_err(|error| format!("{}: {error}", path.display()))?;
-                Ok(TableWriter::Disk(file))
-            }
-            DbBackend::Memory { .. } => Ok(TableWriter::Memory { path: path.to_owned(), bytes: Vec::new() }),
-        }
     }
 }
 
@@ -159,7 +131,7 @@ pub(crate) fn ingest(
 }
 
 /// A file that is being added to a database or made from it. It is removed when this is dropped.
-struct TempSstFile(PathBuf);
+pub(crate) struct TempSstFile(pub PathBuf);
 
 impl TempSstFile {
     fn wrong(&self, error: &std::io::Error) -> String {
@@ -171,49 +143,5 @@ impl Drop for TempSstFile {
     fn drop(&mut self) {
         // The database may have moved it.
         _ = std::fs::remove_file(&self.0);
-    }
-}
-
-/// Writes rows to a file, in order.
-pub enum TableWriter<'a> {
-    /// In RocksDB's format.
-    Disk(rocksdb::SstFileWriter<'a>),
-    /// For a database in memory.
-    Memory {
-        path: PathBuf,
-        /// Its contents so far.
-        bytes: Vec<u8>,
-    },
-}
-
-impl TableWriter<'_> {
-    /// Adds a row, which must come after all others.
-    ///
-    /// # Errors
-    /// If it cannot be written, or is out of order.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
-        match self {
-            Self::Disk(file) => file.put(key, value).map_err(|error| error.to_string()),
-            Self::Memory { bytes, .. } => {
-                memory::encode(bytes, key, value);
-                Ok(())
-            }
-        }
-    }
-
-    /// Size so far, in bytes.
-    pub fn file_size(&self) -> u64 {
-        match self {
-            Self::Disk(file) => file.file_size(),
-            Self::Memory { bytes, .. } => bytes.len() as u64,
-        }
-    }
-
-    /// Finishes the file, and syncs it if it is RocksDB's.
-    pub fn finish(self) -> Result<(), String> {
-        match self {
-            Self::Disk(mut file) => file.finish().map_err(|error| error.to_string()),
-            Self::Memory { path, bytes } => std::fs::write(path, bytes).map_err(|error| error.to_string()),
-        }
     }
 }

@@ -12,7 +12,10 @@ use crate::{CfHandle, DB, Error, PinnedValue, disk_waits, from_caches};
 
 /// The most keys in one MultiGet. RocksDB would divide more.
 const BATCH_KEYS_MAX: usize = 32;
-/// About one block. Larger rows are not looked up in batches, because all rows of a batch are in memory at once.
+/// The size of a block of live records. A block of a few records would not compress well, because most of what values have in common is
+/// between records. But a point read that misses the cache reads and decompresses a whole block.
+pub const BLOCK_BYTES: usize = 32 << 10;
+/// Larger rows are not looked up in batches, because all rows of a batch are in memory at once.
 const SMALL_ROW_BYTES: usize = 4 << 10;
 /// What [`DB::warm_cf`] reads at most. The smallest default block cache holds that until it is used.
 const WARM_BYTES_MAX: usize = 4 << 20;
@@ -70,7 +73,8 @@ impl DB {
         let fetch = |at: usize| {
             let row = self.get_pinned_cf(family, &keys[at]);
             note(at, &row);
-            bytes_of(&row)
+            // A large row is not remembered, so its whole block has to stay in the cache.
+            if bytes_of(&row) <= SMALL_ROW_BYTES { bytes_of(&row) } else { bytes_of(&row).max(BLOCK_BYTES) }
         };
         // Absent keys need only filters. The first row shows how large rows are, and brings the indexes that its neighbours share.
         let mut rows = self.get_many_cf(family, keys).enumerate().inspect(|(at, row)| note(*at, row));

@@ -81,10 +81,8 @@ fn a_file_of_rows_is_taken_in_by_another_database() {
     for (number, db) in [on_disk(&dir), DB::open_memory(&memory::MemoryRowDisk::default(), "memory")].iter().enumerate()
     {
         let path = dir.path().join(format!("{number}.table"));
-        let mut file = db.table_writer(&path, &options).unwrap();
-        file.put(b"a", b"1").unwrap();
-        file.put(b"b", b"").unwrap();
-        file.finish().unwrap();
+        let file = db.build_sst(&options, |file| file.put(b"a", b"1").and_then(|()| file.put(b"b", b"")));
+        std::fs::write(&path, file.unwrap()).unwrap();
         let two = db.cf_handle("two").unwrap();
         db.put_cf(two, "a", "old").unwrap();
         db.ingest_cf(two, vec![path.clone()]).unwrap();
@@ -95,15 +93,49 @@ fn a_file_of_rows_is_taken_in_by_another_database() {
 }
 
 #[test]
+fn a_table_is_sent_in_chunks_while_it_grows_and_never_reaches_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (db, sent) = (on_disk(&dir), std::cell::RefCell::new(Vec::new()));
+    let value = braid_scripts::rng::TestRng::new(1).bytes(100_000);
+    let send = |chunk: Vec<u8>| {
+        assert!(chunk.len() <= SST_CHUNK_BYTES && !db.path().join(TEMP_SST_DIR).exists());
+        sent.borrow_mut().extend(chunk);
+        Ok(())
+    };
+    let written = db.stream_sst(&Options::default(), send, |table| {
+        (0..50).try_for_each(|key| table.put(&[key], &value))?;
+        assert!(sent.borrow().len() > 3_000_000 && table.is_full(4_000_000) && !table.is_full(6_000_000));
+        Ok(())
+    });
+    written.unwrap();
+    let two = db.cf_handle("two").unwrap();
+    db.ingest_sst(two, &sent.borrow()).unwrap();
+    assert_eq!(db.iterator_cf(two, IteratorMode::Start).filter(|row| *row.as_ref().unwrap().1 == *value).count(), 50);
+}
+
+#[test]
+fn a_table_of_long_keys_that_compress_is_full_when_its_index_is() {
+    const KEY_BYTES: usize = 1 << 20;
+    let (dir, mut options, mut rows) = (tempfile::tempdir().unwrap(), Options::default(), 0);
+    options.set_compression_type(rocksdb::DBCompressionType::Lz4);
+    let file = on_disk(&dir).build_sst(&options, |table| {
+        while !table.is_full(64 << 20) && rows < 20 {
+            table.put(&[&vec![0; KEY_BYTES][..], &[rows]].concat(), b"")?;
+            rows += 1;
+        }
+        Ok(())
+    });
+    file.unwrap();
+    assert_eq!(u64::from(rows), INDEX_BYTES_MAX / KEY_BYTES as u64 + 1);
+}
+
+#[test]
 fn files_are_copied_where_they_cannot_have_two_names() {
     let dir = tempfile::tempdir().unwrap();
     let db = on_disk(&dir);
     for (moves, key) in [(true, b"a"), (false, b"b")] {
         let path = dir.path().join("file");
-        let options = Options::default();
-        let mut file = db.table_writer(&path, &options).unwrap();
-        file.put(key, b"1").unwrap();
-        file.finish().unwrap();
+        std::fs::write(&path, db.build_sst(&Options::default(), |file| file.put(key, b"1")).unwrap()).unwrap();
         ingest(db.files().unwrap(), db.cf_handle("two").unwrap(), vec![path.clone()], moves).unwrap();
         assert!(db.get_cf(db.cf_handle("two").unwrap(), key).unwrap().is_some() && !path.exists());
     }

@@ -366,6 +366,7 @@ impl CompactionInner {
         let rest = match need.pressure {
             SpacePressure::Full | SpacePressure::Stuck => 0,
             SpacePressure::Short | SpacePressure::WasFull => PAUSE_AWAITED,
+            SpacePressure::Nothing if reclaimer.follows_restore() => 0,
             SpacePressure::Nothing if need.is_awaited || reclaimer.prefixes.is_awaited() => PAUSE_AWAITED,
             SpacePressure::Nothing if has_turn || reclaimer.reads_wait() => PAUSE,
             SpacePressure::Nothing => return None,

@@ -8,12 +8,14 @@
 //!   done for replicas that have left, for deletes that are compacted, and for deletes that hold up reads. In a full store it is done for
 //!   all keys, because such a store accepts nothing that would make RocksDB compact.
 //!
-//! Prefixes near their quotas get rid of both sooner (`prefix_gc`).
+//! Prefixes near their quotas get rid of both sooner (`prefix_gc`). Files of the last level that are small, or have deletes, are rewritten
+//! in place (`last_level`).
 //!
-//! Ranges that hold up reads, other ranges, prefixes, and the files of a pass take turns, so none can keep the others waiting. A full store
-//! begins with the pass, and gives it most turns: compacted history is dead for certain, while a range may be rewritten for one delete.
+//! Ranges that hold up reads, other ranges, prefixes, the last level, and the files of a pass take turns, so none can keep the others
+//! waiting. A full store begins with the pass, and gives it most turns: compacted history is dead for certain, while a range may be rewritten
+//! for one delete.
 //!
-//! Files are listed when new work is found, and when the last list is done. Looking for work does not list them.
+//! Files are listed when new work is found, when the last list is done, and now and then for the last level while they change.
 //!
 //! A rewrite changes no row that a reader may ask for, so a range may come back into use meanwhile. Files that lie entirely in a
 //! replica that leaves are deleted by the host instead, while it still reserves the range.
@@ -28,10 +30,11 @@ use braid_rows::{DB, LiveFile};
 use braid_world::backoff::Backoff;
 use tokio::time::Instant;
 
-use crate::engine::{ATTACHED, CompactionBoundary, EVENTS, HISTORY, LATEST, data_ranges};
+use crate::engine::{ATTACHED, CompactionBoundary, EVENTS, HISTORY, LARGE_FAMILIES, LATEST, data_ranges};
 use crate::regions::RegionRegistry;
 
 mod history_gc;
+mod last_level;
 mod prefix_gc;
 mod ranges;
 mod rewrite;
@@ -39,9 +42,11 @@ mod rewrite;
 mod tests;
 
 use history_gc::HistoryGc;
+pub use last_level::make_way;
+use last_level::{FileRun, LastLevel};
 pub use prefix_gc::{FullPrefix, PrefixGc, PrefixProgress, ReachableFloor};
 use ranges::CompactRangeJob;
-use rewrite::FileRewriteOutcome;
+use rewrite::{FileRewriteOutcome, Priority};
 pub use rewrite::{cancel_rewrites, flush_families, rewriting_bytes};
 
 /// The column families that take space.
@@ -100,6 +105,9 @@ pub struct Reclaimer {
     boundary: Arc<CompactionBoundary>,
     passes: HistoryGc,
     pub prefixes: PrefixGc,
+    last_level: LastLevel,
+    /// Whether the cluster is being filled, and so has no clients.
+    is_cluster_closed: bool,
     /// The ranges to compact; the last one is next.
     jobs: Vec<CompactRangeJob>,
     /// The range whose deletes hold up reads.
@@ -129,6 +137,7 @@ enum Rewrite {
     Range(CompactRangeJob),
     /// A part of a prefix. If it finds no room, the next round repeats it.
     Prefix(DataRange),
+    Run(FileRun),
     File(LiveFile),
 }
 
@@ -152,6 +161,8 @@ impl Reclaimer {
             boundary,
             passes: HistoryGc::default(),
             prefixes: PrefixGc::default(),
+            last_level: LastLevel::default(),
+            is_cluster_closed: false,
             jobs: Vec::new(),
             tombstone_job: None,
             turn: 0,
@@ -197,6 +208,12 @@ impl Reclaimer {
             self.survey.last = Some(now);
             self.survey_regions(regions, need.pressure)?;
             self.tombstone_job = self.find_tombstone_job(regions)?.or(self.tombstone_job.take());
+            self.is_cluster_closed = regions.context().lease_clock.is_cluster_closed();
+            self.last_level.find_work(&self.db, &self.boundary.borders, now)?;
+        }
+        // Such a store has no room for merges, and compacts all its keys anyway.
+        if need.pressure >= SpacePressure::WasFull {
+            self.last_level = LastLevel::default();
         }
 
         let is_retry = self.retry.is_none_or(|retry| retry <= now);
@@ -229,7 +246,13 @@ impl Reclaimer {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.tombstone_job.is_none() && self.jobs.is_empty() && !self.passes.has_files() && !self.prefixes.has_jobs()
+        let has_ranges = self.tombstone_job.is_some() || !self.jobs.is_empty() || self.prefixes.has_jobs();
+        !has_ranges && !self.passes.has_files() && !self.last_level.has_runs()
+    }
+
+    /// Whether merges have to keep up with a restore. They need not yield then, because the cluster has no clients.
+    pub fn follows_restore(&self) -> bool {
+        self.is_cluster_closed && self.last_level.has_runs()
     }
 
     /// Whether reads wait for a rewrite.
@@ -253,6 +276,14 @@ impl Reclaimer {
                 (outcome, job.dead_bytes > 0)
             }
             Rewrite::Prefix(range) => (rewrite::through_levels(files, &range, floor)?, true),
+            Rewrite::Run(run) => {
+                let priority = if self.is_cluster_closed { Priority::Normal } else { Priority::Low };
+                let outcome = rewrite::together(files, &run.files, floor, priority)?;
+                if outcome == FileRewriteOutcome::Done {
+                    self.last_level.note_rewritten(&run);
+                }
+                (outcome, false)
+            }
             Rewrite::File(file) => (rewrite::in_place(files, &file, floor)?, true),
         };
         match outcome {
@@ -278,7 +309,7 @@ impl Reclaimer {
     /// Takes the rewrite whose turn it is. A kind that has no work is skipped.
     fn take_next(&mut self, want: SpacePressure) -> Option<Rewrite> {
         let ahead = if want >= SpacePressure::WasFull { FULL_FILES_AHEAD } else { 0 };
-        let round = ahead + 4;
+        let round = ahead + 5;
         (0..round).find_map(|_| {
             let turn = self.turn % round;
             self.turn = turn + 1;
@@ -286,6 +317,7 @@ impl Reclaimer {
                 Some(0) => self.tombstone_job.take().map(Rewrite::Range),
                 Some(1) => self.jobs.pop().map(Rewrite::Range),
                 Some(2) => self.prefixes.take_job().map(Rewrite::Prefix),
+                Some(3) => self.last_level.take_run().map(Rewrite::Run),
                 _ => self.passes.take_file().map(Rewrite::File),
             }
         })
@@ -304,7 +336,7 @@ impl Reclaimer {
         floor_rose || self.jobs.is_empty() && self.all_keys.is_none_or(has_changed)
     }
 
-    /// Finds the ranges of replicas that have left, and of regions whose deletes are compacted.
+    /// Finds the ranges of replicas that have left, and of regions whose deletes are compacted. Tells compactions where the replicas are.
     fn survey_regions(&mut self, regions: &RegionRegistry, want: SpacePressure) -> Result<(), ReclaimError> {
         let (mut held, mut deleted) = (Vec::new(), Vec::new());
         for region in regions.all() {
@@ -314,7 +346,8 @@ impl Reclaimer {
             }
             held.extend(ranges);
         }
-        let gaps = [LATEST, HISTORY, EVENTS].map(|family| ranges::gaps(&held, family)).concat();
+        self.boundary.borders.set(&held);
+        let gaps = LARGE_FAMILIES.map(|family| ranges::gaps(&held, family)).concat();
         let has_moved = std::mem::replace(&mut self.survey.gaps, gaps) != self.survey.gaps;
         let bytes = |range: &DataRange| ranges::bytes(&self.db, range);
         let are_gaps_due = self.survey.are_gaps_due(has_moved, want);

@@ -32,7 +32,10 @@ use crate::engine::{ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS, MemtableSi
 
 mod apply_throttle;
 mod headroom;
+mod long_keys;
 mod monitor;
+use long_keys::LongKeyLimit;
+pub use long_keys::TOO_MANY_LONG_KEYS;
 pub use monitor::run_monitor;
 
 /// The column families of regions' data.
@@ -92,6 +95,7 @@ pub struct SpaceMonitor {
     applying: apply_throttle::ApplyThrottle,
     /// [`DataSize::headroom`] when the files were last listed.
     headroom: AtomicU64,
+    pub long_keys: LongKeyLimit,
     used: AtomicU64,
     available: AtomicU64,
     capacity: AtomicU64,
@@ -112,6 +116,7 @@ impl SpaceMonitor {
             size: Mutex::default(),
             applying: apply_throttle::ApplyThrottle::default(),
             headroom: AtomicU64::new(0),
+            long_keys: LongKeyLimit::default(),
             used: AtomicU64::new(0),
             available: AtomicU64::new(u64::MAX),
             capacity: AtomicU64::new(0),
@@ -144,10 +149,11 @@ impl SpaceMonitor {
         self.list_files(&host.db());
     }
 
-    /// Finds the headroom, and returns the number of files. With thousands of them, this takes too long for a thread that serves requests.
+    /// Finds the headroom and the long keys, and returns the number of files. With thousands of them, this takes too long for a thread that serves requests.
     fn list_files(&self, db: &DB) -> usize {
         let files = db.live_files().unwrap_or_default();
         self.headroom.store(headroom::headroom(&files), Ordering::Relaxed);
+        self.long_keys.update(&files);
         files.len()
     }
 

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::compaction_filter::HistoryFilterFactory;
+use super::file_cuts::RegionBorders;
 use super::key::{EVENTS, StoredKey};
 use super::unreadable;
 
@@ -51,6 +52,8 @@ pub struct CompactionBoundary {
     pub series: OnceLock<u64>,
     /// Set if this start has accepted a loss: the last index that the log of each region had then. Here for the same reason.
     pub salvaged_upto: OnceLock<BTreeMap<u64, u64>>,
+    /// Where compactions cut their files. Here for the same reason.
+    pub borders: Arc<RegionBorders>,
     /// See [`Self::hold_compactions`].
     compactions_wait: AtomicBool,
     /// Revisions of backups in progress, and until when each is held.

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! - Nothing goes through memtables, and no compaction has to sort it, because no row is where there was one before.
-//! - The entry brings the key counts, so no replica scans the rows. A scan's snapshot would also make RocksDB assign sequence numbers to
-//!   the next files, and later rewrite them to remove those.
+//!   The files are small, and are merged afterwards (`disk::reclaim`).
+//! - The entry brings the key counts, so no replica scans the rows.
 //! - No events are written. The events mark says so, and watches find the events through keys and versions ([`super::events`]).
 //! - After a crash on the way, the apply state says that the entry is not applied. It is applied again, and writes the same rows to the
 //!   same places. Everything before it is on disk by then, because the marks are synced, and earlier writes with them. Until all rows are

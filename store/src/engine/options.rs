@@ -1,37 +1,41 @@
 //! The options of the column families, and where a region's data is in them.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use braid_host::DataRange;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::Region;
-use braid_rows::{BufferOptions, MEMTABLE_BLOCK_BYTES};
+use braid_rows::{BLOCK_BYTES, BufferOptions, MEMTABLE_BLOCK_BYTES};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DataBlockIndexType,
     Options, SliceTransform,
 };
 
 use super::compaction_boundary::CompactionBoundary;
+use super::file_cuts::set_file_cuts;
 use super::key::{self, ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS};
+
+/// The column families that have nearly all of a replica's bytes.
+pub const LARGE_FAMILIES: [&str; 3] = [LATEST, HISTORY, EVENTS];
+/// RocksDB's last level. It has nine tenths of the keys, and is rewritten least often.
+pub const LAST_LEVEL: i32 = 6;
 
 /// Bits of bloom filter for each key: about one false positive in a hundred lookups of an absent key.
 const BLOOM_BITS: f64 = 10.0;
-/// The last level has nine tenths of the keys, and is rewritten least often. Its filters are Ribbon filters, which take 30 % less of the
-/// cache for the same precision, and longer to build.
-const RIBBON_LEVEL: i32 = 6;
 /// One key in so many of an index is stored whole, and the others as differences. That leaves less than half of the index. A lookup decodes
 /// the differences one by one, in every file that it asks.
 const INDEX_RESTART_KEYS: i32 = 4;
-/// Block size of live records. A point read decompresses a whole block; smaller blocks make the index larger.
-const LATEST_BLOCK_BYTES: usize = 4 << 10;
+/// Block size of locks and leases, which are few and are read one at a time. Also that of live records with tiny levels.
+const POINT_BLOCK_BYTES: usize = 4 << 10;
 /// Live records per slot of the hash index that a block has besides its sorted keys, for point reads.
 const LATEST_HASH_RATIO: f64 = 0.75;
 /// Block size of rows that are read in sequence.
 const RUN_BLOCK_BYTES: usize = 16 << 10;
 /// Size of files of history and events: small, so that a pass over them can be made in small steps.
-pub const HISTORY_FILE_BYTES: u64 = 16 << 20;
-/// Size of the other files, unless the store has little memory.
-const FILE_BYTES_MAX: u64 = 64 << 20;
+const HISTORY_FILE_BYTES: u64 = 16 << 20;
+/// Size of the other files.
+const FILE_BYTES: u64 = 64 << 20;
 /// Part of a memtable that its bloom filter takes.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.05;
 /// A new file is compacted if, among so many neighbouring rows, so many are deletes. Until then, a scan over deleted keys steps over every
@@ -52,8 +56,12 @@ const WARM_CACHE_BYTES_MIN: u64 = 32 << 20;
 const WARM: &str = "block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction}";
 /// The blocks of a deleted file leave the cache, unless fewer than one in a thousand are in it. They would stay until it is full.
 const UNCACHED: &str = "uncache_aggressiveness=690";
-/// A compaction ends a file when its data, index and filter together reach the target size.
-const INDEX_COUNTS: &str = "target_file_size_is_upper_bound=true";
+/// RocksDB would rewrite each file that reaches the last level unchanged, as soon as any snapshot is released, only to remove its sequence
+/// numbers. The delay is over a century. `disk::reclaim` rewrites those of the files that have deletes.
+const NO_BOTTOMMOST_REWRITES: &str = "bottommost_file_compaction_delay=4000000000";
+/// Indexes are not compressed, so that a file's size tells how much memory its index takes. RocksDB merges files of level 0 into one,
+/// without a cut, if their sizes are small.
+const PLAIN_INDEX: &str = "block_based_table_factory={enable_index_compression=false}";
 /// A spill is sorted, so the search for a row's place begins at the previous one.
 const HINTED: &str = "memtable_insert_with_hint_prefix_extractor=capped:1";
 /// Files above the last level are soon rewritten, so LZ4 searches them less thoroughly. A negative level is its acceleration.
@@ -75,6 +83,20 @@ pub fn use_tiny_levels() {
 /// The size of a memtable, if the settings ask for `wanted`.
 fn memtable_size(wanted: usize) -> usize {
     if HAS_TINY_LEVELS.load(Ordering::Relaxed) { TINY_MEMTABLE_BYTES } else { wanted }
+}
+
+/// The usual size of a file of this column family.
+pub fn file_bytes(family: &str) -> u64 {
+    match family {
+        _ if HAS_TINY_LEVELS.load(Ordering::Relaxed) => TINY_FILE_BYTES,
+        HISTORY | EVENTS => HISTORY_FILE_BYTES,
+        _ => FILE_BYTES,
+    }
+}
+
+/// Below this size, a file of this column family is small: it is not cut between two replicas, and is merged with small neighbours.
+pub fn small_file_bytes(family: &str) -> u64 {
+    file_bytes(family) / 4
 }
 
 /// Memory that the column families may use.
@@ -109,16 +131,18 @@ pub fn column_families(options: &EngineOptions, boundary: &CompactionBoundary) -
     let family = |name| {
         let mut family = common(name, memtable_size(options.memtable_bytes), &cache);
         if name == LATEST && caches_new_files(options.block_cache_bytes as u64, 0) {
-            family = family.get_options_from_string(WARM).expect("RocksDB has these options");
+            family = with(family, WARM);
         }
+        if LARGE_FAMILIES.contains(&name) {
+            family = with(family, NO_BOTTOMMOST_REWRITES);
+        }
+        set_file_cuts(&mut family, name, Arc::clone(&boundary.borders));
         family.set_disable_auto_compactions(boundary.compactions_wait());
         if matches!(name, HISTORY | EVENTS) {
-            family.set_target_file_size_base(HISTORY_FILE_BYTES);
             family.set_level_zero_file_num_compaction_trigger(HISTORY_LEVEL0_FILES);
             family.set_compaction_filter_factory(boundary.filter(name));
         }
         if HAS_TINY_LEVELS.load(Ordering::Relaxed) {
-            family.set_target_file_size_base(TINY_FILE_BYTES);
             family.set_max_bytes_for_level_base(2 * TINY_FILE_BYTES);
             family.set_max_bytes_for_level_multiplier(2.0);
         }
@@ -129,12 +153,8 @@ pub fn column_families(options: &EngineOptions, boundary: &CompactionBoundary) -
 
 /// The options of a column family that do not depend on the compaction boundary.
 fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
-    let family =
-        Options::default().get_options_from_string(format!("{HINTED};{COMPRESSION_EFFORT};{UNCACHED};{INDEX_COUNTS}"));
-    let mut family = family.expect("RocksDB has these options");
-    // A compaction keeps the index of the file that it writes in memory. Long keys with a common prefix are in that index whole, so the
-    // index counts towards the file's size, and that size follows the memory, as memtables do.
-    family.set_target_file_size_base((2 * memtable_bytes as u64).clamp(HISTORY_FILE_BYTES, FILE_BYTES_MAX));
+    let mut family = with(Options::default(), &format!("{HINTED};{COMPRESSION_EFFORT};{UNCACHED}"));
+    family.set_target_file_size_base(file_bytes(name));
     family.set_compression_type(DBCompressionType::Lz4);
     family.set_bottommost_compression_type(DBCompressionType::Lz4);
     family.set_max_write_buffer_number(MEMTABLES_MAX);
@@ -147,9 +167,10 @@ fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
     // Limited by the cache, no matter how much data the store has.
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_cache_index_and_filter_blocks_with_high_priority(true);
-    // Only top levels are pinned. What is pinned in level 0 stays so when its file moves down unchanged, and would fill the cache.
-    blocks.set_pin_top_level_index_and_filter(true);
+    // Nothing is pinned. Even the top level of an index has up to a quarter of the bytes of long keys.
+    blocks.set_pin_top_level_index_and_filter(false);
     family.set_block_based_table_factory(&blocks);
+    let mut family = with(family, PLAIN_INDEX);
     set_prefix(&mut family, name);
 
     family.set_write_buffer_size(write_buffer_size(name, memtable_bytes));
@@ -179,21 +200,32 @@ pub fn file_options(family: &str) -> Options {
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_block_based_table_factory(&blocks_of(family));
+    let mut options = with(options, PLAIN_INDEX);
     set_prefix(&mut options, family);
     options
+}
+
+/// Adds settings for which RocksDB's crate has no method.
+fn with(mut options: Options, settings: &str) -> Options {
+    options.get_options_from_string(settings).expect("RocksDB has these options")
 }
 
 /// How files store the rows of a column family.
 fn blocks_of(family: &str) -> BlockBasedOptions {
     let mut blocks = BlockBasedOptions::default();
-    blocks.set_block_size(if matches!(family, LATEST | LOCKS | LEASES) { LATEST_BLOCK_BYTES } else { RUN_BLOCK_BYTES });
+    blocks.set_block_size(match family {
+        LATEST if !HAS_TINY_LEVELS.load(Ordering::Relaxed) => BLOCK_BYTES,
+        LATEST | LOCKS | LEASES => POINT_BLOCK_BYTES,
+        _ => RUN_BLOCK_BYTES,
+    });
     // Indexes and filters are in pieces of 4 KiB. Otherwise a miss in the cache would load those of a whole file.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     blocks.set_partition_filters(true);
     blocks.set_index_block_restart_interval(INDEX_RESTART_KEYS);
     match family {
         LATEST => {
-            blocks.set_hybrid_ribbon_filter(BLOOM_BITS, RIBBON_LEVEL);
+            // The last level has Ribbon filters, which take 30 % less of the cache for the same precision, and longer to build.
+            blocks.set_hybrid_ribbon_filter(BLOOM_BITS, LAST_LEVEL);
             blocks.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
             blocks.set_data_block_hash_ratio(LATEST_HASH_RATIO);
         }

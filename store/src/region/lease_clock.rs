@@ -68,6 +68,11 @@ impl SharedLeaseClock {
         self.is_open.load(Ordering::Acquire)
     }
 
+    /// Whether placement has said that the cluster is being filled, and rejects clients.
+    pub fn is_cluster_closed(&self) -> bool {
+        self.has_heard_placement() && !self.is_open()
+    }
+
     fn confirm(&self, now: u64) {
         if self.is_open() {
             self.confirmed.fetch_max(now, Ordering::AcqRel);

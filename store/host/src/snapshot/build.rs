@@ -6,10 +6,6 @@
 //! Only iterators stay open during the copy. They pin the files that they read; a RocksDB snapshot would instead make every compaction
 //! rewrite the rows of replicas that leave meanwhile.
 
-use std::fs::File;
-use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
-
 use braid_proto::pb::{SnapshotChunk, SnapshotFile, SnapshotManifest};
 use braid_rows::RawRowIterator;
 use prost::Message as _;
@@ -21,7 +17,7 @@ use crate::log::peer_storage::ReadySnapshot;
 use crate::mailbox::TaskResult;
 use crate::meta::{ApplyState, HostKey, PeerState, RegionState};
 use crate::recovery::corruption::is_corruption_of;
-use crate::snapshot_stream::{self, CHUNK_BYTES, SnapshotSink};
+use crate::snapshot_stream::{self, SnapshotSink};
 use crate::tasks::{ApplyTask, BuildSnapshotTask};
 
 /// Size at which the next file starts.
@@ -113,64 +109,23 @@ impl<'a> RaftSnapshotBuilder<'a> {
     /// Leaves the iterator on the first row of the next file.
     fn send_file(&mut self, cf: &str, rows: &mut RawRowIterator<'_>, sink: &mut SnapshotSink) -> Result<(), String> {
         let (machine, file) = (&self.core.machine, self.manifest.files.len() as u32);
-        let failed = |error: io::Error| format!("a snapshot's buffer cannot be used: {error}");
-        let (buffer, options) = (FileBuffer::new(&self.core.snap_dir).map_err(failed)?, machine.file_options(cf));
-        let mut table = self.core.db.table_writer(&buffer.path, &options)?;
         let (mut bytes, mut sum) = (0, crc32fast::Hasher::new());
-        let mut drain = || {
-            while let Some(data) = buffer.take().map_err(failed)? {
-                bytes += data.len() as u64;
-                sum.update(&data);
-                sink.send(Ok(SnapshotChunk { file, data: data.into(), ..SnapshotChunk::default() }))?;
-            }
-            Ok::<(), String>(())
+        let send = |data: Vec<u8>| {
+            bytes += data.len() as u64;
+            sum.update(&data);
+            sink.send(Ok(SnapshotChunk { file, data: data.into(), ..SnapshotChunk::default() }))
         };
-        let mut drained_at = 0;
-        while drained_at < FILE_BYTES_MAX
-            && let Some((key, value)) = rows.item()
-        {
-            table.put(key, value)?;
-            self.manifest.needs_no_index &= !machine.is_indexed(cf, value);
-            rows.next();
-            if table.file_size() >= drained_at + CHUNK_BYTES as u64 {
-                drained_at = table.file_size();
-                drain()?;
+        self.core.db.stream_sst(&machine.file_options(cf), send, |table| {
+            while !table.is_full(FILE_BYTES_MAX)
+                && let Some((key, value)) = rows.item()
+            {
+                table.put(key, value)?;
+                self.manifest.needs_no_index &= !machine.is_indexed(cf, value);
+                rows.next();
             }
-        }
-        table.finish()?;
-        drain()?;
+            Ok(())
+        })?;
         self.manifest.files.push(SnapshotFile { cf: cf.to_owned(), bytes, crc32: sum.finalize() });
         Ok(())
-    }
-}
-
-/// A file that is emptied while it is written. RocksDB writes tables only to paths, and syncs them, which a pipe does not allow.
-struct FileBuffer {
-    file: File,
-    path: PathBuf,
-    _on_disk: Option<tempfile::TempPath>,
-}
-
-impl FileBuffer {
-    /// In memory, or in `dir` on systems without `/proc`.
-    fn new(dir: &Path) -> io::Result<Self> {
-        #[cfg(target_os = "linux")]
-        if Path::new("/proc/self/fd").exists() {
-            let file = File::from(rustix::fs::memfd_create("snapshot", rustix::fs::MemfdFlags::CLOEXEC)?);
-            let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file)).into();
-            return Ok(Self { file, path, _on_disk: None });
-        }
-        let (file, path) = tempfile::NamedTempFile::new_in(dir)?.into_parts();
-        Ok(Self { file, path: path.to_path_buf(), _on_disk: Some(path) })
-    }
-
-    /// The next bytes that were written, if there are any.
-    fn take(&self) -> io::Result<Option<Vec<u8>>> {
-        let mut data = Vec::with_capacity(CHUNK_BYTES);
-        if (&self.file).take(CHUNK_BYTES as u64).read_to_end(&mut data)? > 0 {
-            return Ok(Some(data));
-        }
-        // Writer and reader keep their positions, and continue behind a hole.
-        self.file.set_len(0).map(|()| None)
     }
 }

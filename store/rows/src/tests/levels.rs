@@ -174,9 +174,8 @@ fn change(databases: &[DB; 2], random: &mut TestRng, dir: &Path) -> Vec<Vec<u8>>
         db.write(batch).unwrap();
         if kind == 2 {
             let (path, options) = (dir.join("rows.sst"), family_options());
-            let mut file = db.table_writer(&path, &options).unwrap();
-            rows.iter().for_each(|(key, value)| file.put(key, value).unwrap());
-            file.finish().unwrap();
+            let file = db.build_sst(&options, |file| rows.iter().try_for_each(|(key, value)| file.put(key, value)));
+            std::fs::write(&path, file.unwrap()).unwrap();
             db.ingest_cf(family(db), vec![path]).unwrap();
         }
     }

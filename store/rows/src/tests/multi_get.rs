@@ -87,6 +87,13 @@ fn warming_stops_before_it_overfills_the_cache_and_says_where() {
 }
 
 #[test]
+fn warming_counts_a_whole_block_for_a_row_that_it_does_not_remember() {
+    let dir = tempfile::tempdir().unwrap();
+    let (db, keys) = cold(&dir, 200, 5_000);
+    assert_eq!(db.warm_cf(db.cf_handle("one").unwrap(), &keys, 1), 1 + (4 << 20) / crate::BLOCK_BYTES);
+}
+
+#[test]
 fn missing_rows_are_read_by_many_threads_at_once() {
     const THREADS: usize = 16;
     /// A key that other threads than its owner can read only once all of them try.

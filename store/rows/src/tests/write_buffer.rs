@@ -231,9 +231,7 @@ fn a_range_that_leaves_or_arrives_keeps_other_rows_cached() {
     let mut batch = WriteBatch::new();
     batch.delete_range_cf(one, "b", "c");
     db.write(batch).unwrap();
-    let mut file = db.table_writer(&path, &options).unwrap();
-    file.put(b"b", b"new").unwrap();
-    file.finish().unwrap();
+    std::fs::write(&path, db.build_sst(&options, |file| file.put(b"b", b"new")).unwrap()).unwrap();
     db.ingest_new_cf(one, vec![path]).unwrap();
     let found = ["a", "b", "c"].map(|key| db.get_pinned_cf(one, key).unwrap().unwrap());
     assert_eq!(found.each_ref().map(|value| value.is_from_buffer()), [true, false, true]);

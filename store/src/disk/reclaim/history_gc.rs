@@ -169,7 +169,7 @@ fn begins_with_dead_row(db: &DB, file: &LiveFile, floor: i64) -> bool {
     row.is_some_and(|row| filter_row(name, key, &row, floor) != FilterDecision::Keep)
 }
 
-fn number(file: &LiveFile) -> u64 {
+pub fn number(file: &LiveFile) -> u64 {
     file.name.trim_matches(|letter: char| !letter.is_ascii_digit()).parse().expect("RocksDB names files by numbers")
 }
 

@@ -5,7 +5,7 @@ use braid_rows::{DB, Error, LiveFile};
 
 use super::FAMILIES;
 use crate::disk::space::free_bytes;
-use crate::engine::LATEST;
+use crate::engine::{LAST_LEVEL, LATEST};
 
 /// Bytes of files that are judged together, and the least that a job takes.
 const SLICE_BYTES: u64 = 16 << 20;
@@ -19,7 +19,6 @@ const FREE_SHARE: u64 = 16;
 const DELETES_MIN: u64 = 1_024;
 /// The largest range of files that is compacted for the sake of reads. RocksDB takes care of files that overlap more.
 const TOMBSTONE_JOB_BYTES_MAX: u64 = 96 << 20;
-const LAST_LEVEL: i32 = 6;
 /// No row of any column family has a key this high.
 const AFTER_ALL_KEYS: [u8; 9] = [0xff; 9];
 

@@ -9,7 +9,7 @@ use std::ptr::null_mut;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_common::free_space;
-use braid_host::DataRange;
+use braid_host::{DataRange, blocking_at_low_priority};
 use librocksdb_sys as ffi;
 use parking_lot::Mutex;
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, NUM_ENTRIES_ACTIVE_MEM_TABLE};
@@ -21,10 +21,12 @@ use rocksdb::{
 use super::ReclaimError;
 use super::ranges::{keys_of, overlaps};
 use crate::disk::space::free_bytes;
-use crate::engine::{EVENTS, FilterDecision, HISTORY, HISTORY_FILE_BYTES, filter_row};
+use crate::engine::{FilterDecision, HISTORY, LARGE_FAMILIES, file_bytes, filter_row};
 
 /// Only for an input up to this size are rows read to find out how much would be left.
 const READ_BYTES_MAX: u64 = 4 << 30;
+/// A rewrite need not wait for the others if the disk has room for this many like it.
+const AMPLE_ROOM: u64 = 16;
 /// What RocksDB says if it compacts a file itself, or has done so since the file was listed; or after [`cancel_rewrites`].
 const TAKEN: [&str; 4] = [
     "Manual compaction paused",
@@ -53,6 +55,14 @@ pub enum FileRewriteOutcome {
     Taken,
 }
 
+/// The CPU priority of a rewrite in place.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    /// That of RocksDB's own compactions.
+    Low,
+    Normal,
+}
+
 /// Writes what `families` have in memory to files. Returns whether the disk had room for all of it.
 pub fn flush_families(db: &braid_rows::DB, families: &[&str]) -> Result<bool, Error> {
     db.spill()?;
@@ -75,19 +85,48 @@ pub fn flush_families(db: &braid_rows::DB, families: &[&str]) -> Result<bool, Er
 
 /// Rewrites one file of history or events in its own level, without what is below `floor`. RocksDB adds its [`neighbours`].
 pub fn in_place(db: &DB, file: &LiveFile, floor: i64) -> Result<FileRewriteOutcome, ReclaimError> {
+    together(db, &neighbours(db.live_files()?, file), floor, Priority::Low)
+}
+
+/// Rewrites `files`, which are neighbours in one level, in that level and without what is below `floor`.
+pub fn together(
+    db: &DB,
+    files: &[LiveFile],
+    floor: i64,
+    priority: Priority,
+) -> Result<FileRewriteOutcome, ReclaimError> {
     let _others_wait = ONE_REWRITE.lock();
-    let cf = if file.column_family_name == EVENTS { EVENTS } else { HISTORY };
-    let (files, room) = (neighbours(db.live_files()?, file), writable_bytes(db, &[HISTORY])?);
-    let input = files.iter().map(|file| file.size as u64).sum();
-    if !fits(db, input, &widened(&keys_of(cf, file), files.iter()), floor, room)? {
+    let Some(first) = files.first() else { return Ok(FileRewriteOutcome::Taken) };
+    let (cf, input) = (family_of(first), files.iter().map(|file| file.size as u64).sum());
+    let room = writable_bytes(db, &[HISTORY, cf])?;
+    if !fits(db, input, &widened(&keys_of(cf, first), files.iter()), floor, room)? {
         return Ok(FileRewriteOutcome::NoSpace);
     }
-    let name = CString::new(file.name.as_str())?;
-    match writing(input.min(room), || compact_file(db, family(db, cf), &name, file.level)) {
+    writing(input.min(room), || replace(db, files, priority))
+}
+
+/// Rewrites `file` in its own level, even while another rewrite runs. Does nothing unless the disk has ample room.
+pub fn without_waiting(db: &DB, file: &LiveFile) -> Result<(), ReclaimError> {
+    if writable_bytes(db, &LARGE_FAMILIES)?.saturating_sub(rewriting_bytes()) >= AMPLE_ROOM * file.size as u64 {
+        replace(db, std::slice::from_ref(file), Priority::Low)?;
+    }
+    Ok(())
+}
+
+/// Rewrites `files`, of which there is at least one, without a look at the free space.
+fn replace(db: &DB, files: &[LiveFile], priority: Priority) -> Result<FileRewriteOutcome, ReclaimError> {
+    let (cf, first) = (family_of(&files[0]), &files[0]);
+    let names = files.iter().map(|file| CString::new(file.name.as_str())).collect::<Result<Vec<_>, _>>()?;
+    let compact = || compact_files(db, cf, &names, first.level);
+    match if priority == Priority::Low { blocking_at_low_priority(compact) } else { compact() } {
         Ok(()) => Ok(FileRewriteOutcome::Done),
         Err(why) if TAKEN.iter().any(|sign| why.contains(sign)) => Ok(FileRewriteOutcome::Taken),
-        Err(why) => Err(format!("the file {} of {cf} cannot be rewritten: {why}", file.name).into()),
+        Err(why) => Err(format!("the file {} of {cf} cannot be rewritten: {why}", first.name).into()),
     }
+}
+
+fn family_of(file: &LiveFile) -> &'static str {
+    LARGE_FAMILIES.into_iter().find(|name| *name == file.column_family_name).expect("only these are rewritten in place")
 }
 
 /// `file`, and those in its level that are chained to it by shared border keys, as files are that a range delete spans. Empty if it is
@@ -164,19 +203,19 @@ fn writing<T>(bytes: u64, rewrite: impl FnOnce() -> T) -> T {
     result
 }
 
-/// RocksDB's `CompactFiles`, for one file. It runs on this thread, and flushes nothing.
+/// RocksDB's `CompactFiles`. It runs on this thread, and flushes nothing.
 #[allow(unsafe_code, reason = "the crate rocksdb lacks this call of the C interface")]
-fn compact_file(db: &DB, family: &ColumnFamily, name: &CStr, level: i32) -> Result<(), String> {
-    let (names, mut error) = ([name.as_ptr()], null_mut());
-    // SAFETY: The database, its column family and the one name are borrowed for the call, and the options are freed after it. Null stands
+fn compact_files(db: &DB, cf: &str, names: &[CString], level: i32) -> Result<(), String> {
+    let (names, mut error) = (names.iter().map(|name| name.as_ptr()).collect::<Vec<_>>(), null_mut());
+    // SAFETY: The database, its column family and the names are borrowed for the call, and the options are freed after it. Null stands
     // for results that are not wanted. An error is a C string that belongs to the caller.
     unsafe {
-        let (db, family, names) = (db.as_raw_ptr(), family.inner(), names.as_ptr());
+        let (db, family, len, names) = (db.as_raw_ptr(), family(db, cf).inner(), names.len(), names.as_ptr());
         let (outputs, count, job) = (null_mut(), null_mut(), null_mut());
         let options = ffi::rocksdb_compaction_options_create();
         // A file of the usual size stays in one piece.
-        ffi::rocksdb_compaction_options_set_output_file_size_limit(options, 2 * HISTORY_FILE_BYTES);
-        ffi::rocksdb_compact_files_cf(db, family, options, names, 1, level, -1, outputs, count, job, &raw mut error);
+        ffi::rocksdb_compaction_options_set_output_file_size_limit(options, 2 * file_bytes(cf));
+        ffi::rocksdb_compact_files_cf(db, family, options, names, len, level, -1, outputs, count, job, &raw mut error);
         ffi::rocksdb_compaction_options_destroy(options);
         if error.is_null() {
             return Ok(());

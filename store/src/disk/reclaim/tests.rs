@@ -150,6 +150,7 @@ fn a_full_store_begins_with_its_history_and_no_kind_of_rewrite_starves() {
             match reclaimer.take_next(want).expect("work") {
                 Rewrite::Range(job) => char::from(job.range.start[0]),
                 Rewrite::Prefix(_) => 'p',
+                Rewrite::Run(_) => 'm',
                 Rewrite::File(_) => 'f',
             }
         };

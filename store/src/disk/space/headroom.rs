@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use braid_rows::{DB, LiveFile};
 
 use super::FAMILIES;
+use crate::engine::LAST_LEVEL;
 
 /// Each level is this many times as large as the one above. So a file overlaps about as many in the next level.
 const LEVEL_RATIO: u64 = 10;
@@ -16,7 +17,6 @@ const LEVEL_RATIO: u64 = 10;
 const FILE_BYTES: u64 = 64 << 20;
 /// Level 0 is compacted into the lowest level whose target size is at most this. Targets follow from the size of the last level.
 const BASE_LEVEL_BYTES: u64 = 256 << 20;
-const LAST_LEVEL: i32 = 6;
 
 /// Bytes that compactions of `files` may write at once: one in each column family.
 pub fn headroom(files: &[LiveFile]) -> u64 {

@@ -3,7 +3,7 @@
 //! 1. Check the disk, even if placement cannot be reached.
 //! 2. Let RocksDB start compactions by itself only as long as there is room for them beside the raft log.
 //! 3. Keep the write buffer small compared with the free space.
-//! 4. List the files for the headroom if they have changed: on another thread, and the less often the more there are.
+//! 4. List the files for the headroom and the limit of long keys if they have changed: on another thread, and the less often the more there are.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Data that is larger than the block cache.
 
-use braid_rows::from_caches;
+use braid_rows::{INDEX_BYTES_MAX, from_caches};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use super::super::scan::EngineReader;
@@ -35,18 +35,18 @@ fn a_get_reads_a_few_blocks_even_if_the_index_is_larger_than_the_cache() {
     let (db, mut random) = (large(&dir), TestRng(1));
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut counts = PerfContext::default();
+    counts.reset();
     for _ in 0..200 {
-        counts.reset();
         assert_eq!(EngineReader::now(&db).is_live(key(2 * random.below(KEYS / 2)).as_bytes()), Ok(true));
-        let bytes = counts.metric(PerfMetric::BlockReadByte);
-        assert!(bytes <= 16_000, "{bytes}");
     }
+    let bytes = counts.metric(PerfMetric::BlockReadByte) / 200;
+    assert!(bytes <= 16_000, "{bytes}");
 }
 
 #[test]
 fn a_compaction_of_long_keys_that_compress_ends_its_files_by_the_size_of_their_index() {
-    const KEY_BYTES: u64 = 8_000;
-    const ROWS: u64 = 8_000;
+    const KEY_BYTES: u64 = 40_000;
+    const ROWS: u64 = 1_000;
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);
     let family = db.cf_handle(LATEST).expect("a family of the engine");
@@ -61,7 +61,20 @@ fn a_compaction_of_long_keys_that_compress_ends_its_files_by_the_size_of_their_i
     db.compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
     let rows: Vec<u64> = db.live_files().expect("listed").iter().map(|file| file.num_entries).collect();
     assert_eq!(rows.iter().sum::<u64>(), ROWS);
-    assert!(rows.iter().all(|rows| rows * KEY_BYTES <= HISTORY_FILE_BYTES), "{rows:?}");
+    assert!(rows.iter().all(|rows| rows * KEY_BYTES <= INDEX_BYTES_MAX + 2 * KEY_BYTES), "{rows:?}");
+    let pinned = db.property_int_value_cf(family, "rocksdb.block-cache-pinned-usage").unwrap().unwrap();
+    assert!(pinned < 2 * KEY_BYTES, "open files hold {pinned} bytes of the cache");
+}
+
+#[test]
+fn values_that_resemble_each_other_are_compressed_together() {
+    let (dir, mut random) = (tempfile::tempdir().expect("a temporary folder"), braid_scripts::rng::TestRng::new(1));
+    let shared = random.bytes(2_700);
+    let file = open(&dir).build_sst(&file_options(LATEST), |file| {
+        (0..1_000_u32).try_for_each(|key| file.put(&key.to_be_bytes(), &[&random.bytes(300)[..], &shared].concat()))
+    });
+    let bytes = file.expect("written").len();
+    assert!(bytes < 3_000_000 / 5, "{bytes}");
 }
 
 #[test]

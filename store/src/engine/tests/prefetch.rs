@@ -12,7 +12,7 @@ fn key(n: usize) -> Bytes {
     user_key(format!("k{n:04}").as_bytes())
 }
 
-/// Puts a value that fills a block at each of `keys`, over that of the revision before.
+/// Puts a value that fills a fifth of a block at each of `keys`, over that of the revision before.
 fn puts(revision: i64, keys: impl Iterator<Item = usize>) -> TxnEffect {
     let (supersedes, value) = (if revision == 2 { 0 } else { revision - 1 }, Bytes::from(vec![7; 6_000]));
     let put = pb::Change { supersedes, create_revision: 2, version: revision - 1, value, ..Default::default() };

@@ -3,6 +3,7 @@
 use std::fs;
 
 use braid_proto::pb::{SnapshotChunk, SnapshotFile, SnapshotManifest};
+use braid_rows::SST_CHUNK_BYTES;
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb;
@@ -11,9 +12,7 @@ use tonic::Code;
 
 use super::*;
 use crate::DiskAllowance;
-use crate::snapshot_stream::{
-    CHUNK_BYTES, SnapshotCancelGuard, SnapshotSendContext, SnapshotSendPermit, SnapshotStream, channel,
-};
+use crate::snapshot_stream::{SnapshotCancelGuard, SnapshotSendContext, SnapshotSendPermit, SnapshotStream, channel};
 use crate::transport::receive_snapshot::RaftSnapshotReceiver;
 
 /// Files of a snapshot.
@@ -38,7 +37,7 @@ impl Files {
         let send_context = Arc::new(SnapshotSendContext::default());
         let (mut sink, stream, guard) = channel(SnapshotSendPermit::take(&send_context, false).unwrap(), 1_000);
         for (file, content) in (0..).zip(&self.contents) {
-            for data in content.chunks(CHUNK_BYTES) {
+            for data in content.chunks(SST_CHUNK_BYTES) {
                 sink.send(Ok(SnapshotChunk { file, data: data.to_vec().into(), ..Default::default() })).unwrap();
             }
         }
@@ -95,7 +94,7 @@ async fn files_arrive_intact_over_the_network() {
     let mut received = process.open(2);
     let transport = transport(&book(2, &process.address));
     // Below, at and above the size of a chunk.
-    let files = Files::of(&[1, CHUNK_BYTES, 3_000_001, 17]);
+    let files = Files::of(&[1, SST_CHUNK_BYTES, 3_000_001, 17]);
     let frame = snapshot_frame(2, &files.manifest());
     let begun = tokio::time::Instant::now();
     assert_eq!(send(&transport, estimate(), files.stream()).await, Ok(()));
