@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use braid_control::admin;
 use braid_proto::etcd;
+use prost::encoding::WireType;
 use prost_reflect::{
     self as reflect, Cardinality, DescriptorPool, EnumDescriptor, FieldDescriptor, MessageDescriptor, MethodDescriptor,
 };
@@ -52,6 +53,8 @@ pub struct FieldSchema {
     pub number: u32,
     /// The type of its value.
     pub kind: FieldKind,
+    /// How one value is encoded, also in a packed list.
+    pub wire_type: WireType,
     pub repeated: bool,
     /// The index of its oneof in the message.
     pub oneof: Option<usize>,
@@ -125,11 +128,6 @@ impl Schema {
     pub(crate) fn enumeration(&self, id: usize) -> &EnumDescriptor {
         &self.enums[id]
     }
-
-    #[cfg(test)]
-    pub(crate) fn ids(&self) -> impl Iterator<Item = MessageId> + use<> {
-        (0..self.messages.len()).map(MessageId)
-    }
 }
 
 impl MessageId {
@@ -187,6 +185,7 @@ impl FieldSchema {
             json_name: field.json_name().to_owned(),
             number: field.number(),
             kind,
+            wire_type: field.kind().wire_type(),
             repeated: field.cardinality() == Cardinality::Repeated,
             oneof: field.containing_oneof().map(|oneof| index(field.parent_message().oneofs(), &oneof)),
         }

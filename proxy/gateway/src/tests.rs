@@ -2,13 +2,11 @@
 
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, WatchCreateRequest};
-use braid_scripts::rng::TestRng;
 use prost::Message as _;
-use prost::encoding::encode_varint;
 
 use super::*;
-use crate::schema::{FieldKind, FieldSchema};
-use crate::wire::{put_bytes_field, put_number_field, put_wide_field};
+
+mod random_messages;
 
 fn id(name: &str) -> MessageId {
     Schema::etcd().message(&format!("etcdserverpb.{name}")).expect("a message of etcd's")
@@ -20,12 +18,6 @@ fn body(name: &str, text: &[u8]) -> Result<Vec<u8>, MalformedJson> {
         Some(value) => read(Schema::etcd(), id(name), &text[value]),
         None => Ok(Vec::new()),
     }
-}
-
-fn written(schema: &'static Schema, id: MessageId, message: &[u8]) -> String {
-    let mut text = Vec::new();
-    assert!(!JsonWriter::new(schema, id, message).next(&mut text, usize::MAX));
-    String::from_utf8(text).expect("UTF-8")
 }
 
 fn range(text: &str) -> RangeRequest {
@@ -150,94 +142,4 @@ fn errors_look_as_in_etcd() {
     let text = String::from_utf8(error_text(3, "a \"b\"\n\u{1}ä")).expect("UTF-8");
     assert_eq!(text, r#"{"code":3,"message":"a \"b\"\n\u0001ä"}"#);
     assert_eq!((http_status(5), http_status(14), http_status(99)), (404, 503, 500));
-}
-
-/// A random message as services encode it: without default values, and with fields in the order of the JSON output.
-fn random(schema: &Schema, id: MessageId, depth: usize, rng: &mut TestRng) -> Vec<u8> {
-    let mut message = Vec::new();
-    let mut oneofs = 0_u64;
-    for field in &schema.of(id).fields {
-        if let Some(oneof) = field.oneof {
-            if oneofs & 1 << oneof != 0 {
-                continue;
-            }
-            oneofs |= u64::from(rng.one_in(2)) << oneof;
-            if oneofs & 1 << oneof == 0 {
-                continue;
-            }
-        }
-        let count = if field.repeated { rng.roll(4) } else { usize::from(rng.roll(10) < 7) };
-        let numbers: Vec<u64> = (0..count).map(|_| number(schema, field, rng)).collect();
-        match field.kind {
-            FieldKind::Message(_) if depth == 0 => {}
-            FieldKind::Message(id) => {
-                (0..count)
-                    .for_each(|_| put_bytes_field(field.number, &random(schema, id, depth - 1, rng), &mut message));
-            }
-            FieldKind::Bytes | FieldKind::String => (0..count).for_each(|_| {
-                let length = 1 + rng.roll(8);
-                let bytes: Vec<u8> = match field.kind {
-                    FieldKind::Bytes => rng.bytes(length),
-                    _ => (0..length).map(|_| character(rng)).collect::<String>().into_bytes(),
-                };
-                put_bytes_field(field.number, &bytes, &mut message);
-            }),
-            FieldKind::Fixed64 | FieldKind::Double => {
-                numbers.iter().for_each(|number| put_wide_field(field.number, *number, &mut message));
-            }
-            _ if field.repeated && count > 0 => {
-                let mut packed = Vec::new();
-                numbers.iter().for_each(|number| encode_varint(*number, &mut packed));
-                put_bytes_field(field.number, &packed, &mut message);
-            }
-            _ => numbers.iter().for_each(|number| put_number_field(field.number, *number, &mut message)),
-        }
-    }
-    message
-}
-
-/// Often one that JSON escapes.
-fn character(rng: &mut TestRng) -> char {
-    char::from_u32((rng.below(0x11_0000) >> rng.roll(16)) as u32).unwrap_or('"')
-}
-
-fn number(schema: &Schema, field: &FieldSchema, rng: &mut TestRng) -> u64 {
-    let number = rng.draw() >> rng.roll(64) | 1;
-    match field.kind {
-        FieldKind::Bool => 1,
-        FieldKind::Uint32 => number & 0xffff_ffff,
-        FieldKind::Int32 => i64::from(number as i32) as u64,
-        FieldKind::Enum(id) => {
-            let known = schema.enumeration(id).values().map(|value| value.number());
-            known.filter(|number| *number != 0).max().map_or(1, |number| number as u64)
-        }
-        FieldKind::Double => (number as f64 / 1_024.0).to_bits(),
-        _ => number,
-    }
-}
-
-#[test]
-fn random_messages_come_back_as_they_were() {
-    let mut rng = TestRng::new(7);
-    for schema in [Schema::etcd(), Schema::admin()] {
-        for round in 0..200 {
-            schema.ids().for_each(|id| comes_back(schema, id, round, &mut rng));
-        }
-    }
-}
-
-fn comes_back(schema: &'static Schema, id: MessageId, round: usize, rng: &mut TestRng) {
-    let message = random(schema, id, 3, rng);
-    let text = written(schema, id, &message);
-    let value = JsonScanner::default().next(text.as_bytes(), true).expect("JSON").expect("a value");
-    assert_eq!(value, 0..text.len());
-    let back = read(schema, id, text.as_bytes()).unwrap_or_else(|error| panic!("{text}: {error}"));
-    assert_eq!(back, message, "round {round}: {text}");
-    // Writing in parts gives the same result.
-    let (mut writer, mut parts) = (JsonWriter::new(schema, id, &message[..]), Vec::new());
-    while {
-        let more = parts.len() + 1;
-        writer.next(&mut parts, more)
-    } {}
-    assert_eq!(parts, text.as_bytes());
 }

@@ -5,10 +5,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use prost::encoding::decode_varint;
 
 use crate::schema::{FieldKind, FieldSchema, MessageId, MessageSchema, Schema};
-use crate::wire::{WireValue, take_field};
+use crate::wire::{WireValue, take_field, take_value};
 
 /// A message in another one is converted step by step too, if it has more bytes than this.
 const AT_ONCE_MAX: usize = 64 << 10;
@@ -141,13 +140,13 @@ fn put_values(schema: &Schema, field: &FieldSchema, value: WireValue<'_>, to: &m
             to.extend_from_slice(text.as_bytes());
         }
         (_, WireValue::Number(number) | WireValue::Wide(number)) => put_number(schema, field.kind, number, to),
-        (_, WireValue::Bytes(mut numbers)) => {
+        (_, WireValue::Bytes(mut packed)) => {
             let mut between = false;
-            while let Ok(number) = decode_varint(&mut numbers) {
+            while let Some(value) = take_value(field.wire_type, &mut packed) {
                 if std::mem::replace(&mut between, true) {
                     to.push(b',');
                 }
-                put_number(schema, field.kind, number, to);
+                put_values(schema, field, value, to);
             }
         }
     }

@@ -37,7 +37,12 @@ pub fn take_field<'a>(from: &mut &'a [u8]) -> Option<(u32, WireValue<'a>)> {
         return None;
     }
     let (field, wire_type) = decode_key(from).ok()?;
-    let value = match wire_type {
+    Some((field, take_value(wire_type, from)?))
+}
+
+/// Removes a value from the start, and returns it.
+pub fn take_value<'a>(wire_type: WireType, from: &mut &'a [u8]) -> Option<WireValue<'a>> {
+    Some(match wire_type {
         WireType::Varint => WireValue::Number(decode_varint(from).ok()?),
         WireType::SixtyFourBit => {
             let (bytes, rest) = from.split_first_chunk()?;
@@ -51,6 +56,5 @@ pub fn take_field<'a>(from: &mut &'a [u8]) -> Option<(u32, WireValue<'a>)> {
             WireValue::Bytes(bytes)
         }
         _ => return None,
-    };
-    Some((field, value))
+    })
 }
