@@ -21,8 +21,8 @@ const TRACKED_MAX: usize = 256;
 const REPORTED_MAX: usize = 16;
 /// Sources in each merged list.
 const MERGED_MAX: usize = 64;
-/// So many of the [`lists`], the first ones, are of clients.
-const CLIENT_LISTS: usize = 2;
+/// So many of the [`lists`], the first ones, keep clients apart.
+const CLIENT_LISTS: usize = 3;
 /// So many requests of a step are counted exactly.
 const EXACT_SAMPLES: u64 = 256;
 /// Requests of this cost are always sampled, and one small put in 256.
@@ -104,6 +104,7 @@ pub struct LoadSketches {
     clients: Sketch,
     users: Sketch,
     prefixes: Sketch,
+    client_prefixes: Sketch,
     keys: Sketch,
     watches: Sketch,
     unread: Sketch,
@@ -125,7 +126,8 @@ impl LoadSketches {
         } else if usage.is_write && names.range_end.is_empty() {
             self.keys.add(names.key, b"", names, &load);
         }
-        self.clients.add_client(names, &load);
+        self.clients.add_for_client(names.client.as_bytes(), names, &load);
+        self.client_prefixes.add_for_client(prefix(names.key), names, &load);
         self.users.add(names.user.as_bytes(), b"", names, &load);
         self.prefixes.add(prefix(names.key), b"", names, &load);
         add_figures(&mut self.total, &load);
@@ -139,8 +141,8 @@ impl LoadSketches {
 
     /// Counts a watch stream that its client has not read for `seconds`, in which `bytes` waited. See [`LoadSources::unread`].
     pub fn add_unread(&mut self, names: &SampleLabels<'_>, seconds: u64, bytes: u64) {
-        self.unread
-            .add_client(names, &LoadSource { requests: seconds, cost: seconds * bytes, ..LoadSource::default() });
+        let load = LoadSource { requests: seconds, cost: seconds * bytes, ..LoadSource::default() };
+        self.unread.add_for_client(names.client.as_bytes(), names, &load);
     }
 
     /// The busiest sources.
@@ -152,6 +154,7 @@ impl LoadSketches {
             clients: self.clients.into_list(),
             users: self.users.into_list(),
             prefixes: self.prefixes.into_list(),
+            client_prefixes: self.client_prefixes.into_list(),
             keys: self.keys.into_list(),
             watches: self.watches.into_list(),
             unread: self.unread.into_list(),
@@ -166,7 +169,8 @@ pub fn merge(sum: &mut LoadSources, more: &LoadSources) {
     if let Some(total) = &more.total {
         add_figures(sum.total.get_or_insert_default(), total);
     }
-    let others = [&more.clients, &more.unread, &more.users, &more.prefixes, &more.keys, &more.watches];
+    let LoadSources { total: _, clients, unread, client_prefixes, users, prefixes, keys, watches } = more;
+    let others = [clients, unread, client_prefixes, users, prefixes, keys, watches];
     for (at, (list, other)) in lists(sum).into_iter().zip(others).enumerate() {
         other.iter().take(MERGED_MAX).for_each(|source| merge_source(list, source, at < CLIENT_LISTS));
     }
@@ -201,9 +205,9 @@ pub fn prefix(key: &[u8]) -> &[u8] {
     &key[..slash.or_else(word).unwrap_or(key.len())]
 }
 
-pub fn lists(sources: &mut LoadSources) -> [&mut Vec<LoadSource>; 6] {
-    let LoadSources { total: _, clients, unread, users, prefixes, keys, watches } = sources;
-    [clients, unread, users, prefixes, keys, watches]
+pub fn lists(sources: &mut LoadSources) -> [&mut Vec<LoadSource>; 7] {
+    let LoadSources { total: _, clients, unread, client_prefixes, users, prefixes, keys, watches } = sources;
+    [clients, unread, client_prefixes, users, prefixes, keys, watches]
 }
 
 #[derive(Debug, Default)]
@@ -228,15 +232,22 @@ struct SketchEntry {
 
 impl Sketch {
     fn add(&mut self, name: &[u8], range_end: &[u8], names: &SampleLabels<'_>, load: &LoadSource) {
-        self.add_for("", name, range_end, names, load);
+        self.add_for(["", ""], name, range_end, names, load);
     }
 
-    fn add_client(&mut self, names: &SampleLabels<'_>, load: &LoadSource) {
-        self.add_for(names.user, names.client.as_bytes(), b"", names, load);
+    fn add_for_client(&mut self, name: &[u8], names: &SampleLabels<'_>, load: &LoadSource) {
+        self.add_for([names.client, names.user], name, b"", names, load);
     }
 
-    /// Sources with the same name are kept apart if `user` differs.
-    fn add_for(&mut self, user: &str, name: &[u8], range_end: &[u8], names: &SampleLabels<'_>, load: &LoadSource) {
+    /// Sources with the same name are kept apart if `owner`, a host and a user, differs.
+    fn add_for(
+        &mut self,
+        owner: [&str; 2],
+        name: &[u8],
+        range_end: &[u8],
+        names: &SampleLabels<'_>,
+        load: &LoadSource,
+    ) {
         if name.is_empty() {
             return;
         }
@@ -245,7 +256,7 @@ impl Sketch {
         }
         let (name, range_end, rank) = (cut(name), cut(range_end), self.floor);
         let mut hasher = DefaultHasher::new();
-        (user, name, range_end).hash(&mut hasher);
+        (owner, name, range_end).hash(&mut hasher);
         let entry = self.entries.entry(hasher.finish()).or_insert_with(|| {
             let (name, range_end) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(range_end));
             SketchEntry {
@@ -288,7 +299,8 @@ fn vote(is_leader: bool, lead: &mut u64, votes: u64) -> bool {
 
 fn merge_source(list: &mut Vec<LoadSource>, source: &LoadSource, is_client: bool) {
     let is_same = |known: &LoadSource| {
-        known.name == source.name && known.range_end == source.range_end && (!is_client || known.user == source.user)
+        (&known.name, &known.range_end) == (&source.name, &source.range_end)
+            && (!is_client || (&known.client, &known.user) == (&source.client, &source.user))
     };
     match list.iter_mut().find(|known| is_same(known)) {
         Some(known) => {
@@ -391,6 +403,28 @@ mod tests {
         assert_eq!(figures(&sum.clients), ["ann 6", "bob 2"]);
         assert_eq!(figures(&sum.unread), ["ann 10", "bob 10"]);
         assert_eq!(figures(&sum.prefixes), ["ann 8"]);
+    }
+
+    #[test]
+    fn each_client_of_a_prefix_has_its_own_figures() {
+        let mut sum = LoadSources::default();
+        for _ in 0..2 {
+            let mut sketches = LoadSketches::default();
+            for (client, user, is_conflict, weight) in
+                [("a", "ann", false, 3), ("b", "ann", true, 2), ("b", "", false, 1)]
+            {
+                let names = SampleLabels { client, user, key: b"/svc/web", ..SampleLabels::default() };
+                sketches.add(&names, &RequestUsage { requests: 1, is_conflict, ..RequestUsage::default() }, weight);
+            }
+            merge(&mut sum, &sketches.into_sources());
+        }
+        let figures: Vec<_> = sum
+            .client_prefixes
+            .iter()
+            .map(|it| (it.client.as_str(), it.user.as_str(), it.requests, it.conflicts))
+            .collect();
+        assert_eq!(figures, [("a", "ann", 6, 0), ("b", "ann", 4, 4), ("b", "", 2, 0)]);
+        assert!(sum.client_prefixes.iter().all(|source| source.name == "/svc/"));
     }
 
     #[test]

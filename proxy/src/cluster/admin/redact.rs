@@ -76,7 +76,7 @@ impl Redact for LoadResponse {
         for user in &mut sources.users {
             hide_unless(may_see_user(caller, &user.name), user);
         }
-        for prefix in &mut sources.prefixes {
+        for prefix in sources.prefixes.iter_mut().chain(&mut sources.client_prefixes) {
             hide_unless(caller.may_read(&prefix.name, &prefix_end(&prefix.name)), prefix);
         }
         for range in sources.keys.iter_mut().chain(&mut sources.watches) {
