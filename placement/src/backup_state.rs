@@ -67,20 +67,26 @@ fn is_expected(hold: &HistoryHold) -> bool {
     hold.destination.as_ref().is_some_and(|destination| !destination.expected.is_empty())
 }
 
+fn is_for(hold: &HistoryHold, name: &str) -> bool {
+    hold.destination.as_ref().is_some_and(|destination| destination.name == name)
+}
+
 fn remove_expired(holds: &mut Vec<HistoryHold>, now_ms: u64) {
     holds.retain(|hold| is_expected(hold) || !time_left(hold, now_ms).is_zero());
 }
 
 /// A destination has at most one record, which all its commands share. None of them shortens its hold.
 pub fn hold_for_destination(holds: &mut Vec<HistoryHold>, request: DestinationHoldRequest, floor: i64, now_ms: u64) {
-    let DestinationHoldRequest { destination: name, change: Some(change), ttl_ms, .. } = request else { return };
+    let DestinationHoldRequest { destination: name, change: Some(change), ttl_ms, alias, .. } = request else { return };
     let name = match &change {
         HoldChange::Report(report) => expected::destination_of(report).to_owned(),
         _ => name,
     };
     remove_expired(holds, now_ms);
-    let at = holds.iter().position(|hold| hold.destination.as_ref().is_some_and(|held| held.name == name));
+    let alias = if alias.is_empty() { name.clone() } else { alias };
+    let at = [&name, &alias].into_iter().find_map(|name| holds.iter().position(|hold| is_for(hold, name)));
     let old = at.map(|at| holds.remove(at));
+    holds.retain(|hold| !is_for(hold, &alias));
     let mut expected = old.iter().flat_map(|old| &old.destination).flat_map(|old| old.expected.clone()).collect();
     let old = old.filter(|old| is_effective(old, floor, now_ms));
     let mut new = match change {
@@ -89,12 +95,16 @@ pub fn hold_for_destination(holds: &mut Vec<HistoryHold>, request: DestinationHo
             expected::on_report(&mut expected, &report, now_ms);
             old
         }
+        HoldChange::Run(run) => {
+            expected::on_run(&mut expected, &run, now_ms);
+            old
+        }
         change => changed_hold(old, &change, ttl_ms, now_ms),
     }
     .unwrap_or_default();
     let destination = new.destination.get_or_insert_default();
     (destination.name, destination.expected) = (name, expected);
-    holds.insert(at.unwrap_or(holds.len()), new);
+    holds.insert(at.unwrap_or(usize::MAX).min(holds.len()), new);
     remove_expired(holds, now_ms);
     limit(holds, now_ms);
 }
@@ -183,7 +193,7 @@ mod tests {
         let (destination, ttl_ms) = ("bucket".to_owned(), ttl_minutes * MINUTE);
         hold_for_destination(
             holds,
-            DestinationHoldRequest { destination, change: Some(change), ttl_ms, marked_revision: 0 },
+            DestinationHoldRequest { destination, change: Some(change), ttl_ms, ..Default::default() },
             0,
             minute * MINUTE,
         );
@@ -237,7 +247,7 @@ mod tests {
                 destination: destination.into(),
                 change: Some(change),
                 ttl_ms: MINUTE,
-                marked_revision: 0,
+                ..Default::default()
             };
             hold_for_destination(&mut holds, request, floor, 0);
             [0, 20, 40].map(|floor| held_revisions(&holds, floor, 0, 0).interrupted)
@@ -262,6 +272,23 @@ mod tests {
         assert_eq!(expected::late(&holds, month * MINUTE).count(), 1);
         change(&mut holds, HoldChange::Forget(true), 0, month);
         assert_eq!(expected::late(&holds, month * MINUTE).count(), 0);
+    }
+
+    #[test]
+    fn record_under_the_name_that_the_user_wrote_is_renamed_with_its_hold() {
+        let mut holds = Vec::new();
+        let renew = DestinationHoldRequest {
+            destination: "/srv/bucket".to_owned(),
+            alias: "bucket".to_owned(),
+            change: Some(HoldChange::Renew(true)),
+            ..Default::default()
+        };
+        // The second time, both names have a record.
+        for revision in [5, 9] {
+            change(&mut holds, HoldChange::Saved(revision), 120, 0);
+            hold_for_destination(&mut holds, renew.clone(), 0, MINUTE);
+            assert!(matches!(&holds[..], [hold] if is_for(hold, "/srv/bucket") && hold.revision == 5), "{holds:?}");
+        }
     }
 
     #[test]

@@ -200,7 +200,9 @@ impl<'a> EventObserver<'a> {
     }
 
     fn observe_backups(&mut self, state: &PlacementState) {
-        let late: BTreeSet<String> = expected::late(state.holds(), world::unix_ms()).map(|late| late.place).collect();
+        let late: BTreeSet<String> = expected::late(state.holds(), world::unix_ms()).map(|(place, _)| place).collect();
+        // A destination that was forgotten has not caught up.
+        self.late.retain(|late| expected::all(state.holds()).any(|(place, _)| place == *late));
         for place in late.symmetric_difference(&self.late) {
             let is_warning = late.contains(place);
             let text = || format!("the backup to {place} is {}", if is_warning { "late" } else { "no longer late" });

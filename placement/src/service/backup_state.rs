@@ -2,12 +2,16 @@
 
 use braid_control::pb::backup_state_server::BackupState;
 use braid_control::pb::checkpoint_restore_request::Change;
+use braid_control::pb::destination_hold_request::Change as HoldChange;
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::{
     CheckpointRestoreRequest, CheckpointRestoreResponse, DestinationHoldRequest, DestinationHoldResponse, HistoryHold,
     HistoryHolds, HoldHistoryRequest, HoldHistoryResponse, MetadataContent, RestoreState, SetStandbyMetadata,
 };
+use braid_proto::cluster_version::Gate;
 use braid_proto::id::Term;
+use braid_proto::pb::ClusterEvent;
+use braid_proto::pb::cluster_event::Kind;
 use braid_world::world;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -15,6 +19,7 @@ use tonic::{Request, Response, Status};
 use super::PlacementService;
 use crate::backup_state::{self, checkpoint, marks};
 use crate::context::PlacementContext;
+use crate::event_log::event;
 use crate::membership::change::{self, MemberListChangeError};
 use crate::state::PlacementState;
 use crate::users::{AuthChangeError, source_users};
@@ -125,6 +130,19 @@ async fn mark(context: &PlacementContext, term: Term, revision: i64) -> Result<(
     edit_restore(context, term, edit).await
 }
 
+/// The text of the event for `request`, if it has one, and whether that is a warning.
+fn outcome(request: &DestinationHoldRequest) -> Option<(String, bool)> {
+    let name = &request.destination;
+    Some(match request.change.as_ref()? {
+        HoldChange::Run(run) if run.failure.is_empty() => {
+            (format!("the backup to {name} is complete, up to revision {}", run.revision), false)
+        }
+        HoldChange::Run(run) => (format!("the backup to {name} has failed: {}", run.failure), true),
+        HoldChange::Forget(_) => (format!("backups to {name} are no longer expected"), false),
+        _ => return None,
+    })
+}
+
 /// Applies a proxy's `change` to `stored`. Returns the new content of the checkpoint's metadata, if any.
 fn apply(stored: &mut RestoreState, state: &PlacementState, change: Change) -> Option<MetadataContent> {
     stored.fills += u64::from(matches!(change, Change::Begin(_) | Change::Clear(_)));
@@ -162,13 +180,22 @@ impl BackupState for PlacementService {
         &self,
         request: Request<DestinationHoldRequest>,
     ) -> Result<Response<DestinationHoldResponse>, Status> {
-        let ((header, term), request) = (self.context.confirmed_header().await, request.into_inner());
+        let ((header, term), mut request) = (self.context.confirmed_header().await, request.into_inner());
         let marked_revision = request.marked_revision;
         if let Some(term) = term.filter(|_| request.change.is_some()) {
+            let outcome = outcome(&request);
+            if let Some(HoldChange::Run(run)) = &mut request.change
+                && !self.context.replica.read(|state| state.cluster_version().allows(Gate::Since0_8))
+            {
+                run.failure.clear();
+            }
             let now_ms = world::unix_ms();
             let floor = self.context.leader_cache(term).history_floor;
             let edit = |holds: &mut _| backup_state::hold_for_destination(holds, request, floor, now_ms);
             edit_holds(&self.context, term, edit).await?;
+            if let Some((text, is_warning)) = outcome {
+                self.context.event_log.record_once(ClusterEvent { is_warning, ..event(term, Kind::Backup) }, text);
+            }
         }
         if let Some(term) = term {
             draw_standby_secret(&self.context, term).await.map_err(Status::unavailable)?;

@@ -28,6 +28,8 @@ use crate::control_calls::ControlCalls as _;
 
 /// Maximum length of the name of a backup's place, in bytes.
 const PLACE_BYTES_MAX: usize = 1_024;
+/// The error of a failed run is cut after this, because placement stores it.
+const FAILURE_CHARS_MAX: usize = 500;
 
 pub struct ArchivalService {
     context: Arc<ProxyContext>,
@@ -165,13 +167,15 @@ impl Archival for ArchivalService {
         request: Request<DestinationHoldRequest>,
     ) -> Result<Response<DestinationHoldResponse>, Status> {
         self.context.require_root(&request).await?;
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         check_destination_name(&request.destination)?;
         if let Some(Change::Begin(revision @ ..1) | Change::Saved(revision @ ..1)) = request.change {
             return Err(Status::invalid_argument(format!("braid: cannot hold revision {revision}: the first is 1")));
         }
-        if let Some(Change::Report(backup)) = &request.change {
-            check_destination_name(&backup.place)?;
+        match &mut request.change {
+            Some(Change::Report(backup)) => check_destination_name(&backup.place)?,
+            Some(Change::Run(run)) => run.failure = run.failure.chars().take(FAILURE_CHARS_MAX).collect(),
+            _ => {}
         }
         let DestinationHoldResponse { history_id, marks, .. } = self.ask_placement(request).await?;
         Ok(Response::new(DestinationHoldResponse { history_id, marks, ..DestinationHoldResponse::default() }))

@@ -223,7 +223,7 @@ async fn history_hold_reaches_a_store_that_joins_later() {
     group.leader().await.service().hold_history(Request::new(hold)).await.expect("it is committed");
     let change = Some(destination_hold_request::Change::Saved(2));
     let hold =
-        DestinationHoldRequest { destination: "bucket".to_owned(), change, ttl_ms: 3_600_000, marked_revision: 0 };
+        DestinationHoldRequest { destination: "bucket".to_owned(), change, ttl_ms: 3_600_000, ..Default::default() };
     group.leader().await.service().hold_for_destination(Request::new(hold)).await.expect("it is committed");
     group.register(newcomer("s1")).await;
     let beat = StoreHeartbeatRequest { cluster_id: CLUSTER.0, store_id: 1, incarnation: 1, ..Default::default() };

@@ -48,11 +48,16 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     for text in quota_monitor::ended_holds(cluster_view.context, cluster_view.leader_cache) {
         found.add(Kind::HoldEnded, FindingSeverity::Notice, text);
     }
-    for late in expected::late(&holds, world::unix_ms()) {
-        let (place, by) = (late.place, span(late.by.as_secs()));
-        let what = match late.is_empty {
-            true => format!("no backup in {place:?} has been completed in the last {by}"),
-            false => format!("the backup in {place:?} is {by} behind"),
+    for (place, backup) in expected::all(&holds).filter(|(_, backup)| !backup.failure.is_empty()) {
+        let text = format!("the last backup in {place:?} has failed: {:?}", backup.failure);
+        found.add(Kind::BackupFailed, FindingSeverity::Notice, text);
+    }
+    let now_ms = world::unix_ms();
+    for (place, backup) in expected::late(&holds, now_ms) {
+        let by = span(expected::behind(backup, now_ms).as_secs());
+        let what = match backup.has_saved {
+            false => format!("no backup in {place:?} has been completed in the last {by}"),
+            true => format!("the backup in {place:?} is {by} behind"),
         };
         found.warning(
             Kind::BackupLate,
@@ -82,7 +87,9 @@ fn destination_of(hold: &HistoryHold, floor: i64, now_ms: u64) -> Option<BackupD
         is_scheduled: backup.is_scheduled,
         behind_seconds: backup.has_saved.then(|| expected::behind(backup, now_ms).as_secs()),
         interval_seconds: backup.next_ms / 1_000,
-        is_late: expected::is_late(backup, now_ms),
+        is_late: expected::due_in(backup, now_ms).is_none(),
+        due_in_seconds: expected::due_in(backup, now_ms).unwrap_or_default().as_secs(),
+        failure: backup.failure.clone(),
     };
     let (held_revision, hold_seconds_left) = held.unwrap_or_default();
     (held.is_some() || !destination.expected.is_empty()).then(|| BackupDestination {

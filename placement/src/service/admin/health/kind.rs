@@ -181,6 +181,9 @@ kinds! {
     /// [`braid backup`](../operations/backup.md#create-backups) is failing or stopped: see its log. A first backup may still be running.
     /// Lasts until a backup succeeds, or `braid backup forget`.
     BackupLate = "backup_late",
+    /// Notice: the last run of an [expected backup](../operations/backup.md#monitor-backups) has failed, with this error. Lasts until that
+    /// command succeeds, or `braid backup forget`.
+    BackupFailed = "backup_failed",
     /// The named schedulers are paused. `braid admin scheduler resume NAME` resumes one.
     SchedulersPaused = "schedulers_paused",
     /// A [drain](../operations/stores.md#drain-a-store) is blocked (keep the store running, or cancel it with `--stop`), or has finished

@@ -17,6 +17,7 @@ use braid_archive::chain::{BackupChain, TIME_TOLERANCE};
 use braid_archive::manifest::Manifest;
 use braid_archive::name::{BackupName, format_time};
 use braid_command::client::CommandClient;
+use braid_control::pb::BackupRun;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::text::counted;
@@ -46,31 +47,49 @@ pub async fn run(
     next_within: Option<Duration>,
     rate: Option<u64>,
 ) -> Result<()> {
-    let (client, name) = (Arc::new(args.client()?), report::created(dest));
+    let (client, name) = (Arc::new(args.client()?), report::name_of(dest));
+    let place = report::created(&name);
     // First of all, so that the cluster also misses backups that fail from the start, and keeps the history for their successor.
     if let Some(next) = next_within {
         let announced = async {
-            report::announce(&client, &name, next).await?;
-            destination_hold::renew(&client, dest, next).await
+            destination_hold::renew(&client, dest, &name, next).await?;
+            report::announce(&client, &place, next).await
         };
         if let Err(error) = announced.await {
             tracing::debug!(%error, "cannot announce the backup to the cluster");
         }
     }
-    let context = FullBackupContext::new(client, open_for_writing(dest).await?, rate, next_within);
     // Rounded down, because only what has happened by now is sure to be saved.
     let begun = super::now() - 1;
-    let made = make(&context, full, with_hash).await;
-    context.destination.clean_up().await;
-    let CreateOutcome { last, is_new, .. } = made?;
+    let made = async {
+        let context = FullBackupContext::new(Arc::clone(&client), open_for_writing(dest).await?, rate, next_within);
+        let made = make(&context, full, with_hash).await;
+        context.destination.clean_up().await;
+        made.map(|made| (context, made))
+    };
+    let (context, CreateOutcome { last, is_new, .. }) = match made.await {
+        Ok(made) => made,
+        Err(error) => {
+            report::failure(&client, &name, false, &error).await;
+            return Err(error);
+        }
+    };
     if !is_new {
         say(format_args!("nothing has changed since {}, at revision {}", format_time(last.time), last.revision));
     }
-    let Some(next) = next_within else { return Ok(()) };
-    if let Err(error) = schedule::write(&context.destination, ScheduledCommand::Create, last, begun, next).await {
-        say(format_args!("the backup is complete, but a standby may report it as late: {error:#}"));
-    }
-    if let Err(error) = report::is_at(&context.client, &name, begun, next).await {
+    let reported = async {
+        if let Some(next) = next_within {
+            if let Err(error) = schedule::write(&context.destination, ScheduledCommand::Create, last, begun, next).await
+            {
+                say(format_args!("the backup is complete, but a standby may report it as late: {error:#}"));
+            }
+            report::is_at(&client, &place, begun, next).await?;
+        }
+        let behind_ms = next_within.is_none().then(|| report::behind_ms(begun));
+        let run = BackupRun { revision: last.revision, behind_ms, ..BackupRun::default() };
+        destination_hold::end_run(&client, &name, run).await
+    };
+    if let Err(error) = reported.await {
         say(format_args!(
             "the backup is complete, but braid admin health may report it as late, because no server could be notified: {error:#}"
         ));

@@ -12,7 +12,7 @@ use braid_archive::marks::Marks;
 use braid_command::client::{CommandClient, EndpointSession};
 use braid_control::pb::archival_client::ArchivalClient;
 use braid_control::pb::destination_hold_request::Change;
-use braid_control::pb::{DestinationHoldRequest, DestinationHoldResponse};
+use braid_control::pb::{BackupRun, DestinationHoldRequest, DestinationHoldResponse};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -36,7 +36,8 @@ pub struct SourceHistory {
 /// A run's access to the hold. It is renewed until this is dropped.
 pub struct DestinationHold {
     client: Arc<CommandClient>,
-    dest: String,
+    /// See [`report::name_of`].
+    pub name: String,
     /// How long the hold outlasts a successful run.
     ttl: Option<Duration>,
     /// The revision to which the hold has yet to move.
@@ -46,9 +47,9 @@ pub struct DestinationHold {
 
 impl DestinationHold {
     pub fn start(client: Arc<CommandClient>, dest: &str, ttl: Option<Duration>) -> Self {
-        let saved = Arc::default();
-        let renewing = tokio::spawn(keep_renewing(Arc::clone(&client), dest.to_owned(), ttl, Arc::clone(&saved)));
-        Self { client, dest: dest.to_owned(), ttl, saved, renewing }
+        let (name, saved) = (report::name_of(dest), Arc::default());
+        let renewing = tokio::spawn(keep_renewing(Arc::clone(&client), name.clone(), ttl, Arc::clone(&saved)));
+        Self { client, name, ttl, saved, renewing }
     }
 
     /// Whether another backup is expected after this run.
@@ -57,7 +58,7 @@ impl DestinationHold {
     }
 
     pub async fn begin_full(&self, revision: i64) {
-        if let Err(error) = change(&self.client, &self.dest, Change::Begin(revision), DEFAULT_TTL).await {
+        if let Err(error) = change(&self.client, request(&self.name, Change::Begin(revision), DEFAULT_TTL)).await {
             warn(format_args!("this backup may not be resumable if it is interrupted: {error:#}"));
         }
     }
@@ -70,7 +71,7 @@ impl DestinationHold {
     /// Tells the cluster at once. This ends a hold that is not lasting.
     pub async fn save(&self, revision: i64) {
         *self.saved.lock() = None;
-        match change(&self.client, &self.dest, Change::Saved(revision), self.ttl.unwrap_or_default()).await {
+        match change(&self.client, request(&self.name, Change::Saved(revision), self.ttl.unwrap_or_default())).await {
             Ok(()) => {}
             Err(error) if self.is_lasting() => {
                 self.note_saved(revision);
@@ -87,14 +88,20 @@ impl Drop for DestinationHold {
     }
 }
 
-/// Extends the hold of `dest`, if there is one.
-pub async fn renew(client: &CommandClient, dest: &str, ttl: Duration) -> Result<()> {
-    change(client, dest, Change::Renew(true), ttl).await
+/// Extends the hold of `dest`, if there is one, and gives its record the name `name`.
+pub async fn renew(client: &CommandClient, dest: &str, name: &str, ttl: Duration) -> Result<()> {
+    let alias = report::bare(dest).to_owned();
+    change(client, DestinationHoldRequest { alias, ..request(name, Change::Renew(true), ttl) }).await
 }
 
-/// Ends the hold of `dest`.
-pub async fn forget(client: &CommandClient, dest: &str) -> Result<()> {
-    let request = request(dest, Change::Forget(true), Duration::ZERO);
+/// Tells the cluster how a run has ended.
+pub async fn end_run(client: &CommandClient, name: &str, run: BackupRun) -> Result<()> {
+    change(client, request(name, Change::Run(run), Duration::ZERO)).await
+}
+
+/// Ends the hold of the destination `name`.
+pub async fn forget(client: &CommandClient, name: &str) -> Result<()> {
+    let request = request(name, Change::Forget(true), Duration::ZERO);
     client.call_with_retry(async |session| send(&session, request.clone()).await).await.map(drop)
 }
 
@@ -105,20 +112,14 @@ pub async fn mark(session: &EndpointSession, revision: i64) -> Result<SourceHist
     Ok(SourceHistory { id: Some(history_id), marks: Marks::from_wire(&marks) })
 }
 
-async fn change(client: &CommandClient, dest: &str, change: Change, ttl: Duration) -> Result<()> {
-    let request = request(dest, change, ttl);
+async fn change(client: &CommandClient, request: DestinationHoldRequest) -> Result<()> {
     let sent = client.call_with_retry(async |session| send(&session, request.clone()).await);
     timeout(REQUEST_TIMEOUT, sent).await.context("the cluster has not confirmed the hold on history")?.map(drop)
 }
 
-fn request(dest: &str, change: Change, ttl: Duration) -> DestinationHoldRequest {
+fn request(name: &str, change: Change, ttl: Duration) -> DestinationHoldRequest {
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    DestinationHoldRequest {
-        destination: report::bare(dest).to_owned(),
-        change: Some(change),
-        ttl_ms,
-        marked_revision: 0,
-    }
+    DestinationHoldRequest { destination: name.to_owned(), change: Some(change), ttl_ms, ..Default::default() }
 }
 
 async fn send(session: &EndpointSession, request: DestinationHoldRequest) -> Result<DestinationHoldResponse, Status> {
@@ -128,14 +129,14 @@ async fn send(session: &EndpointSession, request: DestinationHoldRequest) -> Res
 
 async fn keep_renewing(
     client: Arc<CommandClient>,
-    dest: String,
+    name: String,
     ttl: Option<Duration>,
     saved: Arc<Mutex<Option<i64>>>,
 ) {
     loop {
         sleep(RENEW_INTERVAL).await;
         let revision = saved.lock().take_if(|_| ttl.is_some());
-        let request = request(&dest, revision.map_or(Change::Renew(true), Change::Saved), ttl.unwrap_or(DEFAULT_TTL));
+        let request = request(&name, revision.map_or(Change::Renew(true), Change::Saved), ttl.unwrap_or(DEFAULT_TTL));
         let sent = timeout(REQUEST_TIMEOUT, async { send(&client.session().await?, request).await }).await;
         if !matches!(sent, Ok(Ok(_))) {
             tracing::debug!(?sent, "cannot renew the hold on history");

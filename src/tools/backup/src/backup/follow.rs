@@ -26,12 +26,13 @@ use super::chain_check::{CHECK_EVERY, ChainCheck};
 use super::create::{self, CreateOutcome, line};
 use super::destination::WriteOnly;
 use super::destination_check::open_for_writing;
+use super::destination_hold::{self, DEFAULT_TTL};
 use super::full::FullBackupContext;
 use super::history_hold::{self, OtherCluster};
 use super::incremental::{ChangeCollector, HistoryGap, SpoolError};
 use super::metadata::StoredMetadata;
 use super::schedule::{self, ScheduledCommand};
-use super::{destination_hold, https, report, say, warn_of_variables};
+use super::{https, report, say, warn_of_variables};
 use crate::ProgramHooks;
 use crate::args::backup::ConnectionArgs;
 use crate::lag_metrics::LagMetrics;
@@ -81,17 +82,24 @@ pub async fn run(
     let stop = program.stop_on_signals().context("cannot install signal handlers")?;
     let behind = LagMetrics::begin();
     behind.serve_metrics(program, "backup", pages, &stop).await?;
-    let client = Arc::new(args.client()?);
+    let (client, name) = (Arc::new(args.client()?), report::name_of(dest));
     // First of all, so that the cluster also misses a backup that fails from the start, and keeps the history for the next attempt.
     await_report(async {
-        report::announce(&client, dest, every).await?;
-        destination_hold::renew(&client, dest, destination_hold::DEFAULT_TTL).await
+        destination_hold::renew(&client, dest, &name, DEFAULT_TTL).await?;
+        report::announce(&client, &name, every).await
     })
     .await;
-    let context =
-        FullBackupContext::new(client, open_for_writing(dest).await?, rate, Some(destination_hold::DEFAULT_TTL));
-    let ended = run_on(&context, dest, every, &behind, &stop).await;
-    context.destination.clean_up().await;
+    let ended = async {
+        let context =
+            FullBackupContext::new(Arc::clone(&client), open_for_writing(dest).await?, rate, Some(DEFAULT_TTL));
+        let ended = run_on(&context, dest, every, &behind, &stop).await;
+        context.destination.clean_up().await;
+        ended
+    }
+    .await;
+    if let Err(error) = &ended {
+        report::failure(&client, &name, true, error).await;
+    }
     ended
 }
 
@@ -208,7 +216,7 @@ async fn follow(
             bar.unset_length();
             bar.set_message(format!("(saved revision {} of {})", last.revision, format_time(last.time)));
             behind.is_at(last.revision, last.time);
-            await_report(report::is_at(&context.client, dest, last.time, every)).await;
+            await_report(report::is_at(&context.client, &context.hold.name, last.time, every)).await;
             if is_last || Instant::now() >= next_schedule {
                 next_schedule = Instant::now() + SCHEDULE_EVERY;
                 let newest = written.stored.newest;

@@ -1,13 +1,14 @@
 //! Reports to the cluster how current a backup of it is, so that `braid admin health` and an alert notice if the backup falls behind, fails
 //! from the start, or is no longer made.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use braid_command::client::CommandClient;
 use braid_control::backup_status;
-use braid_control::pb::FollowedRequest;
 use braid_control::pb::archival_client::ArchivalClient;
+use braid_control::pb::{BackupRun, FollowedRequest};
 use braid_proto::pb::FollowingBackup;
 use tokio::time::timeout;
 use tonic::Status;
@@ -21,10 +22,18 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time limit for ending the schedule files. A destination is often forgotten because it is gone.
 const END_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The name under which the cluster knows what `braid backup create` writes to `dest`. What `follow` writes there is another backup, and
-/// has the name `dest`.
-pub fn created(dest: &str) -> String {
-    format!("{}{}", bare(dest), backup_status::SCHEDULED_SUFFIX)
+/// The name under which the cluster knows `dest`. A directory has one name, however it is written, and also before it exists.
+pub fn name_of(dest: &str) -> String {
+    let resolved = |path: PathBuf| {
+        path.ancestors().find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)))
+    };
+    let dir = std::path::absolute(dest).ok().filter(|_| !dest.contains("://")).and_then(resolved);
+    bare(&dir.map_or(dest.into(), |dir| dir.display().to_string())).to_owned()
+}
+
+/// The place in the reports of `braid backup create` to the destination `name`. Those of `follow` have `name` itself.
+pub fn created(name: &str) -> String {
+    format!("{name}{}", backup_status::SCHEDULED_SUFFIX)
 }
 
 /// Shells add a slash when they complete the name of a directory. It is the same directory without.
@@ -33,24 +42,36 @@ pub fn bare(destination: &str) -> &str {
 }
 
 /// Reports that a backup is about to be made, and that the next one is due after `next`.
-pub async fn announce(client: &CommandClient, destination: &str, next: Duration) -> Result<()> {
-    send_report(client, || backup_status::announced(bare(destination), next)).await
+pub async fn announce(client: &CommandClient, place: &str, next: Duration) -> Result<()> {
+    send_report(client, || backup_status::announced(place, next)).await
+}
+
+/// Reports that a run has failed with `error`, but does not wait long: the cluster may be the cause.
+pub async fn failure(client: &CommandClient, name: &str, is_follow: bool, error: &anyhow::Error) {
+    let run = BackupRun { is_follow, failure: format!("{error:#}"), ..BackupRun::default() };
+    let sent = timeout(RESPONSE_TIMEOUT, destination_hold::end_run(client, name, run)).await;
+    tracing::debug!(?sent, "reported the failure to the cluster");
+}
+
+/// The milliseconds since `time`, which is in seconds since 1970.
+pub fn behind_ms(time: i64) -> u64 {
+    (now() - time).max(0).unsigned_abs() * 1_000
 }
 
 /// Reports that the backup has everything up to `time`, in seconds since 1970. The next report is due after `next`.
-pub async fn is_at(client: &CommandClient, destination: &str, time: i64, next: Duration) -> Result<()> {
-    let next_ms = next.as_millis() as u64;
-    send_report(client, || {
-        let behind_ms = (now() - time).max(0).unsigned_abs() * 1_000;
-        FollowingBackup { place: bare(destination).to_owned(), behind_ms, next_ms, ..FollowingBackup::default() }
-    })
-    .await
+pub async fn is_at(client: &CommandClient, place: &str, time: i64, next: Duration) -> Result<()> {
+    send_report(client, || FollowingBackup { behind_ms: behind_ms(time), ..backup_status::announced(place, next) })
+        .await
 }
 
 /// Runs `braid backup forget`.
 pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     let client = args.client()?;
-    destination_hold::forget(&client, dest).await?;
+    // First as it is written: that is how `health` shows it, and resolving it hangs if its mount does.
+    destination_hold::forget(&client, bare(dest)).await?;
+    if let Some(name) = Some(name_of(dest)).filter(|name| name != bare(dest)) {
+        destination_hold::forget(&client, &name).await?;
+    }
     say(format_args!(
         "the cluster expects no more backups in {dest} and holds no history for them, until the next run there"
     ));

@@ -632,11 +632,28 @@ async fn a_run_that_fails_from_the_start_is_announced_to_any_server_that_is_up()
     let dest = file.path().join("no-folder").display().to_string();
     let within = Duration::from_secs(7_200);
     create::run(&args, &dest, false, false, Some(within), None).await.expect_err("nothing can be written there");
-    assert_eq!(cluster.reports(), [announced(&report::created(&dest), within)]);
+    assert_eq!(cluster.reports(), [announced(&report::created(&report::name_of(&dest)), within)]);
 
     let client = args.client().expect("endpoints");
-    report::is_at(&client, "a/", super::now(), within).await.expect("one server is up");
+    report::is_at(&client, "a", super::now(), within).await.expect("one server is up");
     let last = cluster.reports().pop().expect("a report");
-    assert_eq!(last.place, "a", "the folder is the same without the slash");
     assert!(last.behind_ms < 60_000 && last.next_ms == 7_200_000 && !last.ended, "{last:?}");
+}
+
+#[test]
+fn a_destination_has_one_name_however_it_is_written() {
+    let dir = tempfile::tempdir().expect("room");
+    let top = dir.path().canonicalize().expect("it exists").display().to_string();
+    std::fs::create_dir(format!("{top}/real")).expect("room");
+    std::os::unix::fs::symlink("real", format!("{top}/link")).expect("room");
+    let name = format!("{top}/real/backups");
+    for exists in [false, true] {
+        for written in ["real/backups/", "./real//backups", "link/backups", "real/../link/backups/."] {
+            assert_eq!(report::name_of(&format!("{top}/{written}")), name, "{written}, exists: {exists}");
+        }
+        std::fs::create_dir_all(&name).expect("room");
+    }
+    let here = std::env::current_dir().expect("a working directory");
+    assert_eq!(report::name_of("./backups/"), here.join("backups").display().to_string());
+    assert_eq!(report::name_of("s3://bucket/prefix/"), "s3://bucket/prefix");
 }

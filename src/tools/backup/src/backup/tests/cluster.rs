@@ -321,7 +321,9 @@ impl Archival for Cluster {
                 HoldChange::Saved(revision) if is_lasting || ttl_ms > 0 => (Some(revision), true),
                 HoldChange::Saved(_) | HoldChange::Forget(_) => (None, false),
                 HoldChange::Begin(revision) if !is_lasting => (Some(revision), false),
-                HoldChange::Begin(_) | HoldChange::Renew(_) | HoldChange::Report(_) => (old, is_lasting),
+                HoldChange::Begin(_) | HoldChange::Renew(_) | HoldChange::Report(_) | HoldChange::Run(_) => {
+                    (old, is_lasting)
+                }
             };
             let until = Some(Instant::now() + Duration::from_millis(ttl_ms));
             held.destination_hold = revision.zip(until.max(held.destination_hold.map(|(_, until)| until)));
