@@ -1,16 +1,18 @@
 // The address of a screen: `#/screen?query/path`. It holds all choices, so they survive a refresh and can be sent to a colleague.
 
 import { el } from "./page.js";
-import { clock, count, isKeyText } from "./text.js";
+import { clock, count, isKeyText, isLeaseText } from "./text.js";
 
 /** @typedef {Record<string, string | number | null | undefined>} Choices Empty ones are left out. */
 
 const isNumber = (/** @type {string} */ text) => /^[1-9]\d{0,14}$/.test(text);
+export const isRevision = (/** @type {string} */ text) => /^[1-9]\d{0,18}$/.test(text);
 const isBase64 = (/** @type {string} */ text) => /^([\w+/]{4})*([\w+/]{2}==|[\w+/]{3}=)?$/.test(text) && !text.includes("_");
 /** @type {Record<string, (text: string) => boolean>} */
 const CHECKS = {
   id: isNumber, store: isNumber, until: isNumber, seconds: (text) => isNumber(text) && text.length < 10,
-  start: isBase64, end: isBase64, key: isKeyText, prefix: isKeyText, from: isKeyText, to: isKeyText,
+  start: isBase64, end: isBase64, key: isKeyText, prefix: isKeyText, from: isKeyText, to: isKeyText, lease: isLeaseText,
+  revision: isRevision,
 };
 
 /** The present address. Choices that no link would contain are `invalid`, and left out of `query`. */

@@ -25,9 +25,11 @@ export function show() {
     section("Destinations", table([
       ["Destination", (row) => el("span", { class: "key" }, visible(row.name)), "wide"],
       ["Schedule", ({ command }) => schedule(command)],
-      ["Saved up to", ({ command }) => command && [command.behind_seconds === undefined ? "nothing yet" : `${ago(command.behind_seconds)} ago`, " ",
-        command.is_late ? tag("late", "error") : tag("on time", "good")]],
-      ["History held", (row) => (row.hold_seconds_left ? `from revision ${count(row.held_revision)}, for ${ago(row.hold_seconds_left)}` : "no")],
+      ["Saved up to", ({ command }) => command && (command.behind_seconds === undefined ? "nothing yet" : `${ago(command.behind_seconds)} ago`)],
+      // Gate::Since0_8: a placement leader of 0.7.0 does not say when a backup is due.
+      ["Next due", ({ command }) => (command?.is_late ? "overdue" : command?.due_in_seconds && `within ${ago(command.due_in_seconds)}`)],
+      ["State", ({ command }) => command && state(command), "state"],
+      ["History held", (row) => (row.hold_seconds_left ? `from revision ${count(row.held_revision)}, for ${ago(row.hold_seconds_left)}` : "no"), "state"],
     ], rows, "The cluster expects no backups.", "cards"),
     el("p", { class: "note" }, "The cluster watches the backups of ", el("code", {}, "braid backup follow"), " and ",
       el("code", {}, "braid backup create --next-within"), ". To see what a destination contains, run ", el("code", {}, "braid backup list"), ".")),
@@ -38,5 +40,11 @@ export function show() {
 /** @param {BackupCommand | null} command */
 function schedule(command) {
   if (!command) return "none";
-  return command.interval_seconds ? `every ${ago(command.interval_seconds)}` : "continuous";
+  return command.is_scheduled ? `create, due within ${ago(command.interval_seconds)}` : "follow, continuous";
+}
+
+/** The finding above the table has the error. @param {BackupCommand} command */
+function state({ failure, is_late, behind_seconds }) {
+  if (failure || is_late) return [failure && tag("last run failed", "error"), " ", is_late && tag("late", "error")];
+  return behind_seconds === undefined ? tag("first backup pending", "warning") : tag("on time", "good");
 }

@@ -20,22 +20,25 @@ const TOP_FIELDS = {
 };
 
 /**
- * `text` is for reading. `decoded` is the same if it covers the whole value, and `raw` is for editing; `lineEnd` is the line ending of `raw`.
- * @param {Uint8Array} bytes
- * @returns {{kind: string, text: string, decoded?: string, raw?: string, lineEnd?: string, whyReadOnly?: string}}
+ * `text` is for reading. `decoded` is the same if it covers the whole value, and `raw` is the value itself if that is text.
+ * @param {Uint8Array} bytes @returns {{kind: string, text: string, decoded?: string, raw?: string}}
  */
 export function asText(bytes) {
-  const whyReadOnly = "Only text can be edited here";
   if (bytes.length > 4 && String.fromCharCode(...bytes.subarray(0, 4)) === "k8s\0") {
     const { kind, decoded } = kubernetes(bytes.subarray(4));
-    return { kind, decoded, text: decoded ?? hexDump(bytes, HEX_BYTES), whyReadOnly };
+    return { kind, decoded, text: decoded ?? hexDump(bytes, HEX_BYTES) };
   }
-  const raw = utf8(bytes);
+  const raw = plainText(bytes);
+  if (raw === null) return { kind: "Bytes.", text: hexDump(bytes, HEX_BYTES) };
+  const text = isJson(raw) ? inLines(raw) : raw;
+  return { kind: isJson(raw) ? "JSON." : "Text.", text, decoded: text, raw };
+}
+
+/** `null` if the bytes are not text. @param {Uint8Array} bytes */
+export function plainText(bytes) {
+  const text = utf8(bytes);
   // oxlint-disable-next-line no-control-regex -- They tell bytes from text.
-  if (raw === null || /[\0-\x08\x0e-\x1f]/.test(raw)) return { kind: "Bytes.", text: hexDump(bytes, HEX_BYTES), whyReadOnly };
-  const [text, lineEnd] = [isJson(raw) ? inLines(raw) : raw, endOfLines(raw)];
-  return { kind: isJson(raw) ? "JSON." : "Text.", text, decoded: text, raw, lineEnd,
-    whyReadOnly: lineEnd ? undefined : "Its line endings are mixed, which browsers do not preserve" };
+  return text === null || /[\0-\x08\x0e-\x1f]/.test(text) ? null : text;
 }
 
 /** Whether a text is a JSON object or array. @param {string} text */
@@ -54,12 +57,6 @@ function utf8(bytes) {
   } catch {
     return null;
   }
-}
-
-// The line ending of a text; `null` if it is mixed.
-function endOfLines(text) {
-  if (!text.includes("\r")) return "\n";
-  return /\r(?!\n)|(?<!\r)\n/.test(text) ? null : "\r\n";
 }
 
 // Indents JSON. Names, numbers and their order stay as they are; parsing and formatting would change long numbers.

@@ -1,8 +1,8 @@
-// Shows how two versions of a value differ. If their bytes differ, some line is marked.
+// Shows how two versions of a key differ. If their bytes differ, some line is marked.
 
 import { asText, hexDump } from "./decode.js";
 import { el, section } from "./page.js";
-import { count, counted, fromBase64, visible } from "./text.js";
+import { count, counted, fromBase64, leaseText, visible } from "./text.js";
 
 // Unchanged lines around a change, and unchanged characters around the change in a line.
 const CONTEXT_LINES = 3;
@@ -15,10 +15,21 @@ const LINES_MAX = 3000;
 
 /** @typedef {{kept: string[], removed: string[], added: string[]}} Hunk Unchanged lines, and the change after them. */
 
-/** @param {{value?: string, mod_revision?: string}} before Without a revision, the key was missing. @param {{value?: string, mod_revision?: string}} after */
+/** @typedef {import("./edit.js").Version} Version */
+
+/** @param {Version} before @param {Version} after */
 export function difference(before, after) {
   const title = `${before.mod_revision ? `Revision ${count(before.mod_revision)}` : "A missing key"} to revision ${count(after.mod_revision)}`;
-  if ((before.value || "") === (after.value || "")) return section(title, el("p", {}, "The value is the same."));
+  const lease = (/** @type {Version} */ kv) => (kv.lease ? leaseText(kv.lease) : "none");
+  return section(title,
+    before.mod_revision && before.create_revision !== after.create_revision
+      && el("p", {}, `The key was deleted, and created again at revision ${count(after.create_revision)}.`),
+    before.lease !== after.lease && el("p", {}, `The lease has changed from ${lease(before)} to ${lease(after)}.`),
+    (before.value || "") === (after.value || "") ? el("p", {}, "The value is the same.") : valueDifference(before, after));
+}
+
+/** @param {Version} before @param {Version} after */
+function valueDifference(before, after) {
   const bytes = [before, after].map((kv) => fromBase64(kv.value));
   const [old, young] = bytes.map(asText);
   // The most readable form that shows a difference: indenting hides whitespace, and decoding hides how a field is encoded.
@@ -27,7 +38,7 @@ export function difference(before, after) {
   const [oldLines, youngLines] = texts.map((text) => text.split("\n"));
   const hunks = shortestEdit(oldLines, youngLines) || roughEdit(oldLines, youngLines);
   const lines = hunks.flatMap((hunk, at) => draw(hunk, at === 0));
-  return section(title, el("pre", { class: "diff", tabindex: "0" }, lines.slice(0, LINES_MAX), lines.length > LINES_MAX && note("further changes are not shown")));
+  return el("pre", { class: "diff", tabindex: "0" }, lines.slice(0, LINES_MAX), lines.length > LINES_MAX && note("further changes are not shown"));
 }
 
 /** Myers' algorithm. `null` if too many lines have changed. @param {string[]} old @param {string[]} young @returns {Hunk[] | null} */

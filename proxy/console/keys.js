@@ -2,11 +2,12 @@
 
 import { address, choice, filter, folderLink, pageLink, valueLink } from "./address.js";
 import { create } from "./edit.js";
+import { leaseLink } from "./leases.js";
 import { part, reading, redraw, screenState } from "./live.js";
 import { el, keyLabel, searchForm, table } from "./page.js";
 import { ownRanges, readsEverything, rights } from "./rights.js";
 import { Cursor, countKeys, folderOf } from "./scan.js";
-import { behind, clock, comparable, count, counted, fromBase64, keyBytes, keyText, leaseText } from "./text.js";
+import { behind, clock, comparable, count, counted, fromBase64, keyBytes, keyText } from "./text.js";
 import { breadcrumbs, showValue } from "./value.js";
 
 const PAGE = 100;
@@ -52,7 +53,7 @@ function listing(prefix) {
       ["Name", (row) => [el("i", { class: row.kv ? "file" : "folder", role: "img", "aria-label": row.kv ? "Key" : "Folder" }), label(row)], "wide"],
       ["Version", ({ kv }) => kv && count(kv.version), "number"],
       ["Mod revision", ({ kv }) => kv && count(kv.mod_revision), "number minor"],
-      ["Lease", ({ kv }) => kv?.lease && keyLabel(leaseText(kv.lease)), "minor"],
+      ["Lease", ({ kv }) => kv?.lease && leaseLink(kv.lease), "minor"],
     ], rows.slice(0, PAGE), "No keys have this prefix."),
     rows.length > PAGE && el("div", { class: "row" }, pageLink("Next keys", { from: keyText(rows[PAGE].name) })));
 }

@@ -16,7 +16,7 @@ import { InvalidKey } from "./text.js";
 const PAUSE_MS = 3000;
 // After errors, the pause doubles up to this.
 const PAUSE_MS_MAX = 12000;
-// Rights rarely change, and every rejected request is audited.
+// Every rejected request is audited. A change of rights ends the pause (`followRights`).
 const FORBIDDEN_PAUSE_MS = 60000;
 // A costly reading pauses this many times as long as it took, so an open console costs a large cluster no more than a small one.
 const COSTLY_PAUSE_FACTOR = 10;
@@ -155,8 +155,14 @@ function explain(error) {
   return [el("span", { title: error.message }, `Not available: ${cause}. `), el("a", { href: "#/" }, "Health"), " shows what is wrong."];
 }
 
-/** Choices of the user that last until the address or the login changes. @returns {Record<string, any>} */
+/** Choices of the user that last while the screen is about the same data, and the login is the same. @returns {Record<string, any>} */
 export const screenState = () => state;
+
+/** Changes some of those choices, and draws the screen. @param {object} choices */
+export function setScreenState(choices) {
+  Object.assign(state, choices);
+  redraw();
+}
 
 export function resetScreenState() {
   state = {};

@@ -34,12 +34,12 @@ function showOne({ client, user, key, prefix }) {
     query("Load", { period: period() }), query("Calls", { period: { seconds: 10 } }),
     query("SlowRequests", { period: period(), limit: REQUESTS_MAX }), query("StoreList"));
   const wanted = comparable(keyBytes(key || prefix || ""));
-  const { clients = [], users = [], prefixes = [], keys = [], watches = [] } = answer.sources || {};
+  const { clients = [], client_prefixes = [], prefixes = [], keys = [], watches = [] } = answer.sources || {};
   const isAbout = (/** @type {{client?: string, user?: string, key?: string}} */ one) => {
     if (client) return one.client === client && (one.user || "") === (user || "");
     return key ? atob(one.key || "") === wanted : atob(one.key || "").startsWith(wanted);
   };
-  const source = client ? clients.find(isAbout) : (key ? keys : prefixes).find((one) => atob(one.name || "") === wanted);
+  const source = client ? sumOf(clients.filter(isAbout)) : (key ? keys : prefixes).find((one) => atob(one.name || "") === wanted);
   const keysLink = key ? valueLink(key) : prefix && folderLink(wanted === "\0" ? "" : prefix);
   return [
     heading(client ? "Client " : key ? "Key " : "Prefix ", keyLabel(client ? clientName({ client, user }) : prefixTitle(keyText(keyBytes(key || prefix))))),
@@ -48,13 +48,37 @@ function showOne({ client, user, key, prefix }) {
     source ? figures(answer, source) : el("p", {}, "Not among the top sources of load in this period."),
     el("div", { class: "row links" }, keysLink && el("a", { href: keysLink }, key ? "Show value" : "Show keys"),
       el("a", { href: link("load", chosenTime()) }, "All sources of load")),
-    client ? lists(answer, { users: users.filter(isAbout), prefixes: prefixes.filter(isAbout), keys: keys.filter(isAbout), watches: watches.filter(isAbout) })
-      : lists(answer, { clients: clients.filter((one) => (source?.conflicts && one.conflicts) || (one.client === source?.client && one.user === source?.user)) }, "Likely clients"),
+    client ? [lists(answer, { prefixes: client_prefixes.filter(isAbout) }), mainTargets(keys.filter(isAbout), watches.filter(isAbout))]
+      : clientsOf(answer, wanted, Boolean(key)),
     section(period().seconds ? "Slow requests" : "Slow requests in the last hour",
       omitted > 0 && el("p", { class: "note" }, `Only the cluster's slow requests since ${clock(requests.at(-1).unix_ms)} were searched.`),
       paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS })),
   ];
 }
+
+/** Users whose names are hidden look like one client. @param {LoadSource[]} sources @returns {LoadSource | undefined} */
+const sumOf = (sources) => sources[0] && { ...sources[0], ...Object.fromEntries(["cost", "requests", "writes", "conflicts", "keys", "bytes"]
+  .map((field) => [field, String(sources.reduce((sum, source) => sum + Number(source[field] || 0), 0))])) };
+
+/** The figures of keys and watches are those of all clients, so a client's page only names them. @param {LoadSource[]} keys @param {LoadSource[]} watches */
+const mainTargets = (keys, watches) => [
+  keys.length > 0 && section("Written keys of which it is the typical client", paged(keys, (page) => table([["", keyLink, "wide"]], page), { name: "keys", length: ROWS })),
+  watches.length > 0 && section("Watches of which it is the typical client", paged(watches, (page) => table([["", watchLabel, "wide"]], page), { name: "watches", length: ROWS })),
+];
+
+/** Each client's share of a prefix, or of the prefix that a key counts under. @param {LoadResponse} answer @param {string} wanted @param {boolean} isKey */
+function clientsOf(answer, wanted, isKey) {
+  const above = (answer.sources?.client_prefixes || []).filter(({ name }) => name && (isKey ? wanted.startsWith(atob(name)) : wanted === atob(name)));
+  const [longest] = [...above].sort((a, b) => atob(b.name).length - atob(a.name).length);
+  return longest && [lists(answer, { clients: above.filter(({ name }) => name === longest.name) }),
+    el("p", { class: "note" }, "The busiest clients, each with its own requests for all keys under ", prefixLink(longest.name, chosenTime()), ".")];
+}
+
+/** @param {LoadSource} source */
+const keyLink = (source) => (source.hidden ? HIDDEN : keyLabel(keyOf(source), link("load", { key: keyOf(source), ...chosenTime() })));
+
+/** @param {LoadSource} source */
+const watchLabel = (source) => (source.hidden ? HIDDEN : keyLabel(rangeText(source.name, source.range_end)));
 
 /** @param {...unknown} title */
 const heading = (...title) => el("div", { class: "heading" }, el("h1", {}, title), periodChoice(PERIODS));
@@ -75,15 +99,14 @@ const figures = (answer, source = {}) => facts([
 ].filter(Boolean));
 
 /** A table for each list that is not empty. @param {LoadResponse} answer @param {LoadSources} sources */
-function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle = "Clients") {
-  const keyLink = (/** @type {string} */ text, /** @type {string} */ href) => text && keyLabel(text, href);
+function lists(answer, { clients, users, prefixes, keys, watches }) {
   /** @type {[string, string, LoadSource[], (source: LoadSource) => unknown][]} */
   const kinds = [
-    [clientsTitle, "clients", clients, (source) => clientLink(source, chosenTime())],
+    ["Clients", "clients", clients, (source) => clientLink(source, chosenTime())],
     ["Users", "users", users, (source) => visible(nameOf(source))],
     ["Prefixes", "prefixes", prefixes, (source) => prefixLink(source.name, chosenTime())],
-    ["Written keys", "keys", keys, (source) => keyLink(keyOf(source), link("load", { key: keyOf(source), ...chosenTime() }))],
-    ["Watches", "watches", watches, (source) => source.name && keyLabel(rangeText(source.name, source.range_end))],
+    ["Written keys", "keys", keys, keyLink],
+    ["Watches", "watches", watches, watchLabel],
   ];
   return kinds.map(([title, name, rows = [], label]) => rows.length > 0 && section(title, paged(rows, (page) => table([
     ["", (source) => label(source) || (source.hidden ? HIDDEN : "(none)"), "wide name"],
@@ -92,6 +115,6 @@ function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle
     ["Conflicts/s", (source) => source.conflicts && rate(perSecond(answer, source.conflicts)), "number"],
     [rows === watches ? "Events/s" : "Keys/s", (source) => source.keys && rate(perSecond(answer, source.keys)), "number"],
     ["Bytes/s", (source) => size(perSecond(answer, source.bytes)), "number"],
-    ["Typical request", (source) => [source.method, " ", rows !== clients && clientLink(source, chosenTime())], "name"],
+    ["Typical request", (source) => [source.method, " ", rows !== clients && !address().query.client && clientLink(source, chosenTime())], "name"],
   ], page, "", "cards"), { name, length: ROWS })));
 }

@@ -5,6 +5,7 @@ import { resumeDialog, suspendDialog } from "./dialog.js";
 import { forget, freshness, part, redraw, refresh, resetScreenState, run } from "./live.js";
 import { el, say } from "./page.js";
 import { patchChildren } from "./patch.js";
+import { followRights } from "./rights.js";
 import { session } from "./session.js";
 import { ago, clock, visible } from "./text.js";
 import * as backups from "./backups.js";
@@ -47,17 +48,24 @@ const screen = document.getElementById("screen");
 const fill = (id, ...content) => patchChildren(document.getElementById(id), [...el("div", {}, content).childNodes]);
 // Identifies what the screen is about. Addresses that differ only in a sort order, a page or a period have the same subject.
 let subject = "";
+// Identifies the data that `screenState` is about: the subject, and which of its keys are listed.
+let stateSubject = "";
+let lastUser = session.name;
 
 function drawScreen() {
   const { screen: name, path, query, invalid } = address();
   const [chosen, title, module] = SCREENS.find(([known]) => known === name) || SCREENS[0];
   const previous = subject;
-  subject = JSON.stringify([session.needsLogin, chosen, path, query.id, query.client, query.key, query.prefix]);
+  subject = JSON.stringify([session.needsLogin, chosen, path, query.id, query.client, query.key, query.prefix, query.lease]);
+  const listed = JSON.stringify([subject, query.from, query.to]);
+  if (listed !== stateSubject) resetScreenState();
+  stateSubject = listed;
+  followRights();
   document.title = `${title} · ${location.host} · braid`;
   fill("nav", SCREENS.map(([known, text, , key]) => el("a", { href: `#/${known}`, title: `Shortcut: ${key}`, "aria-current": known === chosen && "page" }, text)));
   fill("who", session.name && [visible(session.name), " ", el("button", { onclick: () => session.end() }, "Log out")]);
   const ignored = chosen === name ? invalid : [name, ...invalid];
-  fill("screen", el("div", { "data-key": subject }, session.needsLogin ? login.show() : [
+  fill("screen", el("div", { "data-key": subject }, session.needsLogin ? login.show(lastUser) : [
     ignored.length > 0 && el("p", { class: "problem" }, `Ignored, because it is not valid in this address: ${visible(ignored.join(", "))}`),
     part(() => module.show(path))]));
   if (subject === previous) return;
@@ -77,12 +85,8 @@ function drawFreshness() {
 
 // Several clusters look the same.
 fill("where", location.host);
-addEventListener("hashchange", () => {
-  resetScreenState();
-  redraw();
-});
+addEventListener("hashchange", redraw);
 // Nothing that one user has read stays for the next one.
-let lastUser = session.name;
 addEventListener("session", () => {
   forget();
   resetScreenState();
@@ -90,7 +94,8 @@ addEventListener("session", () => {
   if (session.needsLogin) suspendDialog();
   redraw();
   if (session.needsLogin) return;
-  resumeDialog(session.name === lastUser);
+  // Without authentication, before or now, the dialog has nothing that this user could not have read.
+  resumeDialog(session.name === lastUser || !session.name || !lastUser);
   lastUser = session.name;
 });
 // The second click of a double click would hit what the first one has put in the button's place, such as Resume after Pause.

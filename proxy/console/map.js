@@ -35,8 +35,8 @@ const MARKS = {
 /** The admin API has an operator's steps only as text. @type {[Mark, RegExp][]} */
 const STEPS = [["incoming", /^add learner .*on s(\d+)$/], ["outgoing", /^remove peer on s(\d+)$/], ["transferee", /^transfer leader to s(\d+)$/]];
 
-/** @param {Row[]} rows In key order; not empty. @param {StoreState[]} stores */
-export function regionMap(rows, stores) {
+/** @param {Row[]} rows In key order; not empty. @param {StoreState[]} stores @param {boolean} isFiltered Whether there are other regions. */
+export function regionMap(rows, stores, isFiltered) {
   const length = Math.min(rows.length, COLUMNS_MAX, Math.ceil(innerWidth / COLUMN_WIDTH));
   const edge = (/** @type {number} */ at) => Math.floor((at * rows.length) / length);
   const columns = Array.from({ length }, (_, at) => summarise(rows.slice(edge(at), edge(at + 1))));
@@ -53,7 +53,7 @@ export function regionMap(rows, stores) {
       column.rows.some(lacksQuorum) && el("b", { class: "unavailable" }, MARKS.unavailable[0])),
     shown.map(({ store }) => drawCell(column, column.cells.get(store.id) || {}, isGrouped ? shareMax * column.rows.length : 0)));
   return el("figure", { class: isGrouped ? "map grouped" : "map" },
-    el("div", {}, el("div", { class: "load detail" }, "Operations/s"), shown.map((store) => storeLabel(store, columns))),
+    el("div", {}, el("div", { class: "load detail" }, "Operations/s"), shown.map((store) => storeLabel(store, columns, isFiltered))),
     el("div", { class: "columns" }, columns.map(draw)),
     keyLabels(columns),
     legend(rows.length / length));
@@ -134,11 +134,14 @@ function zoomLink(rows) {
   return link("regions", first === last ? { id: first.id } : { ...address().query, page: null, start: first.start, end: last.end });
 }
 
-/** @param {StoreState} store @param {Column[]} columns */
-function storeLabel(store, columns) {
-  const sum = (/** @type {keyof Cell} */ what) => counted(columns.reduce((all, { cells }) => all + (cells.get(store.store.id)?.[what] || 0), 0), what);
+/** @param {StoreState} store @param {Column[]} columns @param {boolean} isFiltered */
+function storeLabel(store, columns, isFiltered) {
+  const sum = (/** @type {keyof Cell} */ what, whole = 0) => {
+    const shown = columns.reduce((all, { cells }) => all + (cells.get(store.store.id)?.[what] || 0), 0);
+    return isFiltered ? `${count(shown)} of ${counted(Math.max(shown, whole), what)}` : counted(shown, what);
+  };
   return el("div", { class: "store" }, el("div", { class: "name" }, storeLink(store.store.id, [store]), el("span", {}, stateOf(store))),
-    el("div", { class: "detail" }, `${sum("replica")}, ${sum("leader")}`));
+    el("div", { class: "detail" }, `${sum("replica", store.replicas)}, ${sum("leader", store.leaders)}`));
 }
 
 /** The start keys of some columns. @param {Column[]} columns */

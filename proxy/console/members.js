@@ -9,14 +9,19 @@ export function show() {
   const [health, upgrade] = [query("Health"), query("UpgradeStatus")];
   const [listed, alarms] = [etcdQuery("cluster/member/list"), etcdQuery("maintenance/alarm")];
   const nameOf = (/** @type {string} */ id) => listed.peek()?.members?.find((member) => member.ID === id)?.name || BigInt(id || 0).toString(16);
+  const processes = upgrade.peek()?.status.processes;
+  const processOf = (/** @type {{ID: string}} */ member) => processes?.find(({ role, id }) => role !== "store" && id === member.ID);
+  // Placement leaves out separate proxies that are down, because no upgrade waits for them.
+  const stopped = (listed.peek()?.members || []).filter((member) => !processOf(member)).map(({ name }) => ({ name, role: "proxy" }));
   return [
     el("h1", {}, "Members"),
     part(() => version(upgrade.get().status)),
     part(() => placementMembers(health.get()), () => null),
-    upgrade.peek() && releases(upgrade.peek().status),
+    processes && releases([...processes, ...stopped]),
     section("Client endpoints", part(() => paged(listed.get().members || [], (page) => table([
       ["Name", (member) => visible(member.name)],
       ["Endpoints", (member) => visible((member.clientURLs || []).join(", ")), "wide"],
+      ["State", (member) => (processes ? stateOf(processOf(member)) : "unknown")],
     ], page, "None", "cards"), { name: "endpoints", length: 10 }))),
     section("Alarms", part(() => table([["Member", (alarm) => visible(nameOf(alarm.memberID))], ["Alarm", (alarm) => tag(alarm.alarm, "error")]],
       alarms.get().alarms || [], "There are no alarms."))),
@@ -39,11 +44,14 @@ export const placementMembers = ({ members = [] }) => section("Placement members
     || (member.unreachable_members && `cannot reach ${counted(member.unreachable_members.length, "other member")}`), "wide"],
 ], members, "None", "cards"));
 
-/** Those that hold up an upgrade come first. @param {UpgradeStatus} status */
-const releases = ({ processes = [] }) => section("Releases",
+/** @param {ProcessRelease} [process] */
+const stateOf = (process) => (process?.is_up ? tag("up", "good") : tag("down", "error"));
+
+/** Those that hold up an upgrade come first. @param {ProcessRelease[]} processes */
+const releases = (processes) => section("Releases",
   paged([...processes].sort((a, b) => Number(Boolean(b.obstacle)) - Number(Boolean(a.obstacle))), (page) => table([
     ["Name", (process) => visible(process.name)],
     ["Role", (process) => process.role],
     ["Release", (process) => visible(process.release) || "unknown"],
-    ["State", (process) => [process.is_up ? tag("up", "good") : tag("down", "error"), process.obstacle && ` Holds up the version: ${visible(process.obstacle)}`]],
+    ["State", (process) => [stateOf(process), process.obstacle && ` Holds up the version: ${visible(process.obstacle)}`]],
   ], page, "None", "cards"), { name: "releases", length: 20 }));

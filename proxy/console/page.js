@@ -79,6 +79,9 @@ export function searchForm({ name, value, hint }, find, ...controls) {
     el("button", {}, "Show"), controls);
 }
 
+/** A button that a refresh does not turn into another one. @param {string} text @param {() => void} onclick */
+export const button = (text, onclick) => el("button", { "data-key": text, onclick }, text);
+
 export const tag = (text, kind = "") => el("span", { class: `tag ${kind}` }, text);
 
 /** A finding of the health check, or a risk of an order. @param {{severity?: string, text?: string}} finding */

@@ -3,9 +3,9 @@
 // Nothing is estimated. Stores count keys cheaply, but sizes need every value to be read, and a sample can be wrong by any factor. So the
 // screen shows the exact sizes of all its rows, or none.
 
-import { address, filter, folderLink, link, pageLink, paged } from "./address.js";
-import { part, reading, redraw, screenState } from "./live.js";
-import { el, keyLabel, table } from "./page.js";
+import { address, changed, filter, folderLink, link, pageLink, paged, sortLink } from "./address.js";
+import { part, reading, screenState, setScreenState } from "./live.js";
+import { el, keyLabel, searchForm, table } from "./page.js";
 import { quotaSection } from "./quotas.js";
 import { ownRanges, readsEverything } from "./rights.js";
 import { Cursor, after, countKeys, folderOf } from "./scan.js";
@@ -30,16 +30,23 @@ const PAGE_VALUES_MAX_UNASKED = 16;
 /** @typedef {{name: Uint8Array, keys: number}} Row A folder, or the prefix itself for the keys directly below it. */
 /** @typedef {{keys: number, bytes: number, writes: number}} Sizes */
 
+/** What the columns are sorted by. @type {Record<string, (row: Row & {sizes?: Sizes}) => number>} */
+const ORDERS = {
+  Keys: (row) => row.keys,
+  Size: ({ sizes }) => sizes?.bytes || 0,
+  "Writes per key": ({ sizes }) => (sizes ? sizes.writes / sizes.keys : 0),
+};
+
 /** @param {string} path The prefix. */
 export const show = (path) => [
   el("div", { class: "heading" }, el("h1", {}, "Prefixes"), address().query.from && filter(`from ${address().query.from}`, "from", "page")),
-  !path && quotaSection(),
+  quotaSection(keyBytes(path)),
   part(() => (path || readsEverything() ? usage(keyBytes(path)) : ownRanges("growth")), () => ownRanges("growth")),
 ];
 
 /** @param {Uint8Array} prefix */
 function usage(prefix) {
-  const { from } = address().query;
+  const { from, sort, search = "" } = address().query;
   const start = from && comparable(keyBytes(from)) > comparable(prefix) ? keyBytes(from) : prefix;
   const { rows, next } = reading(["prefixes", keyText(prefix), from],
     (signal, report) => countByFolder(new Cursor(start, behind(prefix), signal), prefix, report), "costly").get();
@@ -51,25 +58,25 @@ function usage(prefix) {
       .catch((error) => (requestedAt ? Promise.reject(error) : null)), "once");
   const measured = measuring ? measuring.peek() : null;
   const sizesOf = (/** @type {Row} */ row) => measured?.sizes.get(comparable(row.name));
-  const sorted = rows.map((row) => ({ ...row, sizes: sizesOf(row) })).sort((a, b) => (b.sizes?.bytes || 0) - (a.sizes?.bytes || 0) || b.keys - a.keys);
+  const order = Object.hasOwn(ORDERS, sort) ? ORDERS[sort] : ORDERS.Size;
+  const sorted = rows.filter((row) => !search || keyText(row.name).includes(search)).map((row) => ({ ...row, sizes: sizesOf(row) }))
+    .sort((a, b) => order(b) - order(a) || b.keys - a.keys);
   const label = (/** @type {Row} */ { name }) => (name.length > prefix.length ? keyLabel(keyText(name), link("growth", {}, keyText(name)))
     : el("a", { href: folderLink(keyText(name)) }, "Keys directly here"));
-  const request = () => {
-    screenState().requestedAt = Date.now();
-    redraw();
-  };
+  const request = () => setScreenState({ requestedAt: Date.now() });
   const sizeNote = () => (measuring && measuring.get() ? `Sizes are those of live keys and values at ${clock(measured.at)}, uncompressed. `
     : "Sizes are not shown, because all values would have to be read, as by braid admin usage --bytes. ");
   return el("div", { class: "pages" },
     el("div", { class: "row soft" }, prefix.length > 0 && breadcrumbs(prefix, "growth"), el("span", {}, counted(keys, "key")),
       prefix.length > 0 && el("a", { href: folderLink(keyText(prefix)) }, "Show keys")),
     keys > 0 && part(() => el("p", { class: "note" }, sizeNote(), el("button", { onclick: request }, measured ? "Measure again" : "Measure sizes"))),
+    keys > 0 && searchForm({ name: "search", value: search, hint: "Part of a prefix" }, (text) => changed({ search: text, page: null })),
     paged(sorted, (page) => table([
       ["Prefix", label, "wide"],
-      ["Keys", (row) => count(row.keys), "number"],
-      ["Size", ({ sizes }) => (sizes ? size(sizes.bytes) : "–"), "number"],
-      ["Writes per key", ({ sizes }) => (sizes ? rate(sizes.writes / sizes.keys) : "–"), "number"],
-    ], page, "No keys found.", "cards")),
+      [sortLink("Keys"), (row) => count(row.keys), "number"],
+      [sortLink("Size"), ({ sizes }) => (sizes ? size(sizes.bytes) : "–"), "number"],
+      [sortLink("Writes per key"), ({ sizes }) => (sizes ? rate(sizes.writes / sizes.keys) : "–"), "number"],
+    ], page, search ? "No prefix matches." : "No keys found.", "cards")),
     next && el("p", {}, "These figures cover only the keys before ", keyLabel(keyText(next)), ". ", pageLink("Continue there", { from: keyText(next), page: null })));
 }
 

@@ -2,15 +2,20 @@
 
 import { link, paged } from "./address.js";
 import { part, query } from "./live.js";
-import { bar, keyLabel, section, table, tag } from "./page.js";
-import { fromBase64, keyText, size } from "./text.js";
+import { bar, el, keyLabel, section, table, tag } from "./page.js";
+import { comparable, fromBase64, keyText, size } from "./text.js";
 
 const STATES = { OK: ["ok", "good"], NEARLY_FULL: ["nearly full", "warning"], BLOCKED: ["blocked", "error"] };
 
-/** Empty unless there are quotas, and the user may see them. */
-export const quotaSection = () => part(() => {
-  const { quotas } = query("QuotaList").get();
-  return quotas && listing(quotas);
+/** The quotas above and below a prefix. Empty unless there are some, and the user may see them. @param {Uint8Array} prefix */
+export const quotaSection = (prefix) => part(() => {
+  const [wanted, nameOf] = [comparable(prefix), (/** @type {Quota} */ quota) => atob(quota.prefix || "")];
+  const quotas = (query("QuotaList").get().quotas || []).filter((quota) => wanted.startsWith(nameOf(quota)) || nameOf(quota).startsWith(wanted));
+  const blocking = quotas.find((quota) => quota.state === "BLOCKED" && wanted.startsWith(nameOf(quota)));
+  return [
+    blocking && el("p", { class: "problem" }, "Puts are rejected here, because ", keyLabel(keyText(fromBase64(blocking.prefix))), " has reached its quota."),
+    quotas.length > 0 && listing(quotas),
+  ];
 }, () => null);
 
 /** @param {Quota} quota */

@@ -1,6 +1,6 @@
 // Shows where regions are and what is moving, as a map and as tables.
 
-import { address, changed, filter, paged, sortLink } from "./address.js";
+import { address, changed, filter, link, paged, sortLink } from "./address.js";
 import { admin } from "./api.js";
 import * as actions from "./actions.js";
 import { recentEvents } from "./events.js";
@@ -33,6 +33,7 @@ export function show() {
   const rows = matching(regions, operators);
   const holder = key && rows.find(({ region }) => holds(region, keyBytes(key)));
   const find = (/** @type {string} */ text) => changed({ key: keyText(keyBytes(text)), start: null, end: null, id: null, store: null, page: null });
+  const isFiltered = Boolean(id || store || start || end || key);
   const unavailable = rows.filter(lacksQuorum).length;
   const field = FIGURES.find(([name]) => name === sort)?.[1];
   const sorted = field ? [...rows].sort((a, b) => Number(b[field] || 0) - Number(a[field] || 0)) : rows;
@@ -42,8 +43,10 @@ export function show() {
       unavailable > 0 && tag(`${counted(unavailable, "region")} without quorum`, "error"),
       // Regions report low rates as 0, so only the stores know the total load.
       el("span", { class: "soft" }, `${counted(rows.length, "region")}, ~${size(total(rows, "approximate_bytes"))}, ${keyCount(rows)} keys`,
-        !(id || store || start || end || key) && `, ${count(total(stores, "ops_per_second"))} operations/s`)),
-    rows.length > 0 && regionMap(rows, stores),
+        !isFiltered && `, ${count(total(stores, "ops_per_second"))} operations/s`)),
+    rows.length > 0 && regionMap(rows, stores, isFiltered),
+    id && !regions.length && el("p", { class: "problem" }, `Placement knows no region r${id}. A region ends when it is merged into a neighbour, which `,
+      el("a", { href: link("events", { lane: "Regions" }) }, "Events"), " lists."),
     gathering && el("p", { class: "note sentence" }, visible(`${gathering}.`)),
     operators.length > 0 && section(`Running operators: ${count(operators.length)}`, paged(operators, operatorTable, { name: "operators", length: 5 })),
     recentEvents("Operators that failed in the last 15 minutes", "OPERATOR_FAILED", 900),
@@ -124,7 +127,7 @@ function regionTable(rows, stores, holder) {
     ["Replicas", replicas, "state"],
     ...figures,
     ["", (row) => (row.operator ? tag(row.operator.by, "warning") : actionMenu(row, stores))],
-  ], rows, "No matching region has been reported.", "cards");
+  ], rows, "No region matches.", "cards");
 }
 
 /** @param {Row} row @param {StoreState[]} stores */

@@ -2,7 +2,7 @@
 
 import { folderLink, link, valueLink } from "./address.js";
 import { etcd } from "./api.js";
-import { reading } from "./live.js";
+import { reading, refresh } from "./live.js";
 import { el, keyLabel, table } from "./page.js";
 import { session } from "./session.js";
 import { behind, fromBase64, keyText, rangeText, toBase64 } from "./text.js";
@@ -26,6 +26,17 @@ async function readRights(signal) {
     writes: permission.permType === "WRITE" || permission.permType === "READWRITE",
   }));
 }
+
+let knownRevision = "";
+
+/** Ends the login when authentication is disabled, and reads the screen again when users or roles change. */
+export const followRights = () => session.name && reading(["auth"], async (signal) => {
+  const { enabled, authRevision } = await etcd("auth/status", {}, signal);
+  const hasChanged = knownRevision && knownRevision !== authRevision;
+  knownRevision = authRevision;
+  if (!enabled) session.begin("", "");
+  else if (hasChanged) refresh();
+});
 
 export const readsEverything = () => rights().get().some(({ key, end, reads }) => reads && atob(key) <= "\0" && end === EVERYTHING.end);
 

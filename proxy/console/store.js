@@ -31,7 +31,7 @@ export function showStore(id) {
       labelsOf(store).map((label) => tag(label)),
       el("a", { href: link("regions", { store: id }) }, `${counted(store.replicas, "replica")}, ${counted(leadersOf(store), "leader")}`),
       el("span", {}, `${size(store.stats?.used_bytes)} of data, ${size(store.stats?.available_bytes)} free`)),
-    part(() => lastHour(id, stores)),
+    part(() => lastHour(id, stores, store.state === "up")),
   ];
 }
 
@@ -70,11 +70,12 @@ const buttons = (store) => [
   (store.state !== "up" || !store.replicas) && el("button", { class: "danger", onclick: () => actions.remove(store) }, "Remove"),
 ];
 
-/** @param {string} store_id @param {StoreState[]} stores */
-function lastHour(store_id, stores) {
-  const [{ stores: [vitals] = [], history = [], coverage }, calls, { requests = [] }, events] = values(
+/** @param {string} store_id @param {StoreState[]} stores @param {boolean} isUp */
+function lastHour(store_id, stores, isUp) {
+  const [{ stores: [reported] = [], history = [], coverage }, calls, { requests = [] }, events] = values(
     query("Vitals", { store_id, period: period() }), query("Calls", { period: { seconds: 10 } }),
     query("SlowRequests", { store_id, period: period(), limit: ROWS }), readEvents(store_id));
+  const vitals = isUp ? reported : undefined;
   const step = Number(calls.step_ms);
   const axis = axisOf(coverage, step, Number(history[0]?.unix_ms || 0));
   const all = (/** @type {string} */ screen) => el("p", {}, el("a", { href: link(screen, { store: store_id }) }, "Show all"));

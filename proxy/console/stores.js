@@ -29,7 +29,8 @@ export function show() {
   const figures = new Map(vitals.stores?.map((one) => [one.store_id, one.figures]));
   const order = FIGURES.find(([name]) => name === sort)?.[1] || ((/** @type {Row} */ row) => row.state !== "up" || Boolean(row.drain || row.stats?.full));
   const rows = stores.filter((store) => store.state !== "removed" && matches(store, search))
-    .map((store) => ({ ...store, figures: figures.get(store.store.id) }))
+    // The last report of a store outlasts it.
+    .map((store) => ({ ...store, figures: store.state === "up" ? figures.get(store.store.id) : undefined }))
     .sort((a, b) => Number(order(b) || 0) - Number(order(a) || 0) || byName(a, b));
   return [
     el("h1", {}, "Stores"),

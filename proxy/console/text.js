@@ -19,7 +19,8 @@ export const escaped = (/** @type {string} */ text) => Array.from(new TextEncode
 
 /**
  * A key for people, from which `keyBytes` restores the bytes. Text in any script is shown as it is. What could make two keys look the same
- * is shown as \xNN: invalid UTF-8, invisible characters, spaces that are not single ones between words, and imitations of other characters.
+ * is shown as \xNN: invalid UTF-8, invisible characters, spaces that are not single ones between words, imitations of punctuation, and
+ * the foreign letters of a word that mixes scripts.
  * @param {Uint8Array} bytes
  */
 export function keyText(bytes) {
@@ -37,21 +38,24 @@ export function keyText(bytes) {
 
 // Emoji, currency signs and East Asian punctuation. Other symbols include dashes, slashes and quotes that look like those of ASCII.
 const SYMBOL = /[\p{Emoji_Presentation}€£¥、。「」『』【】]/u;
-// Cyrillic, Greek and Armenian letters that look like Latin ones, or like each other.
-const LOOKALIKES = /^[аеорсухіјѕһԁԛԝӏАВЕКМНОРСТУХІЈЅԚԜӀГПФονρικυαϲϳΑΒΕΖΗΙΚΜΝΟΡΤΥΧΓΠΦօոսհզցՕՍՏ\p{M}]+$/u;
+// Scripts with letters that look like each other's.
+const SIMILAR_SCRIPTS = [/\p{Script=Latin}/u, /\p{Script=Cyrillic}/u, /\p{Script=Greek}/u, /\p{Script=Armenian}/u, /\p{Script=Cherokee}/u];
+// Letters that look like punctuation, or like ASCII letters.
+const IMITATION = /[\u02b0-\u02ffǀǃɑɡ]/u;
 // What is shown as text in a word that also has ASCII letters.
 const BESIDE_LATIN = /[\p{Script=Latin}\p{Script=Han}\p{Script_Extensions=Hiragana}\p{Script=Katakana}\p{Script=Hangul}\p{M}]/u;
 
 /** @param {string} word Letters, marks and digits. */
 function wordText(word) {
-  const isOneScript = /^[\p{Script=Cyrillic}\p{M}]+$|^[\p{Script=Greek}\p{M}]+$|^[\p{Script=Armenian}\p{M}]+$/u.test(word);
-  const imitatesLatin = !isOneScript || LOOKALIKES.test(word);
+  const mixesScripts = SIMILAR_SCRIPTS.filter((script) => script.test(word)).length > 1;
+  // Ukrainian, for one, has a letter that looks like an apostrophe.
+  const isLatin = /^[\p{Script=Latin}\p{Script=Common}\p{M}]+$/u.test(word);
   // The same letter can be one character, or a base with marks. Only the usual form is shown as text.
   const isComposed = word === word.normalize("NFC");
   return word.replace(/[^a-zA-Z]/gu, (char) => (
-    /\p{Default_Ignorable_Code_Point}|[\p{Lm}ǀǃɑɡ]/u.test(char) && !/[ー々]/.test(char)
+    /\p{Default_Ignorable_Code_Point}/u.test(char) || ((isLatin || mixesScripts) && IMITATION.test(char))
     || /^[ -~]+$/.test(char.normalize("NFKC"))
-    || (imitatesLatin && /[\p{Script=Cyrillic}\p{Script=Greek}\p{Script=Armenian}\p{Script=Cherokee}]/u.test(char))
+    || (mixesScripts && SIMILAR_SCRIPTS.slice(1).some((script) => script.test(char)))
     || (/[a-zA-Z]/.test(word) && !BESIDE_LATIN.test(char))
     || (!isComposed && (/[\p{M}\u1100-\u11ff]/u.test(char) || char !== char.normalize("NFC"))) ? escaped(char) : char));
 }
@@ -61,23 +65,18 @@ export class InvalidKey extends Error {}
 /** @param {string} text */
 export const isKeyText = (text) => !text.replace(/\\(\\|x[0-9a-fA-F]{2})/g, "").includes("\\");
 
-/** Parses a key. @param {string} text */
+/** Parses a key, or a value that is written like one. @param {string} text */
 export function keyBytes(text) {
-  if (!isKeyText(text)) throw new InvalidKey(`${text} has an invalid escape sequence: write \\\\ for a backslash, or \\xNN for a byte.`);
-  const bytes = [];
   const plain = new TextEncoder();
-  for (let at = 0; at < text.length;) {
-    const escape = /^\\(\\|x([0-9a-fA-F]{2}))/.exec(text.slice(at, at + 4));
-    if (escape) {
-      bytes.push(escape[2] ? parseInt(escape[2], 16) : 0x5c);
-      at += escape[0].length;
-    } else {
-      const char = String.fromCodePoint(text.codePointAt(at));
-      bytes.push(...plain.encode(char));
-      at += char.length;
-    }
+  // Every second piece is an escape sequence.
+  const pieces = text.split(/(\\\\|\\x[0-9a-fA-F]{2})/);
+  const invalid = pieces.find((piece, at) => at % 2 === 0 && piece.includes("\\"));
+  if (invalid) {
+    const near = invalid.slice(Math.max(0, invalid.indexOf("\\") - 40), invalid.indexOf("\\") + 40);
+    throw new InvalidKey(`${near} has an invalid escape sequence: write \\\\ for a backslash, or \\xNN for a byte.`);
   }
-  return Uint8Array.from(bytes);
+  return Uint8Array.from(pieces.flatMap((piece, at) => (
+    at % 2 ? [piece === "\\\\" ? 0x5c : parseInt(piece.slice(2), 16)] : piece ? [...plain.encode(piece)] : [])));
 }
 
 /** Bytes as a string with one character each, which compares as keys do. @param {Uint8Array} bytes */
@@ -85,6 +84,16 @@ export const comparable = (bytes) => atob(toBase64(bytes));
 
 /** A lease's id as etcdctl prints it. @param {string} id */
 export const leaseText = (id) => BigInt(id).toString(16).padStart(id.startsWith("-") ? 0 : 16, "0");
+
+/** @param {string} text */
+export const isLeaseText = (text) => /^-?(0*[0-7]?[0-9a-f]{1,15})$/i.test(text);
+
+/** The id of a lease, as in requests. @param {string} text As etcdctl prints it. */
+export function leaseId(text) {
+  const id = text.trim();
+  if (!isLeaseText(id)) throw new Error(`"${id}" is not the id of a lease: write the hexadecimal number that etcdctl prints.`);
+  return String(id.startsWith("-") ? -BigInt(`0x${id.slice(1)}`) : BigInt(`0x${id}`));
+}
 
 // The first key after all keys with this prefix. A single zero byte means "no end" in etcd.
 export function behind(prefix) {

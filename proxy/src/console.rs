@@ -35,10 +35,10 @@ macro_rules! files {
 }
 
 const FILES: &[(&str, &str)] = files! {
-    "actions.js" "address.js" "api.js" "backups.js" "calls.js" "chart.js" "decode.js" "dialog.js" "diff.js" "edit.js"
-    "events.js" "heat.js" "icon.svg" "index.html" "insight.js" "keys.js" "lag.js" "leases.js" "live.js" "load.js"
+    "actions.js" "address.js" "api.js" "backups.js" "calls.js" "chart.js" "decode.js" "dialog.js" "diff.js" "draft.js"
+    "edit.js" "events.js" "heat.js" "icon.svg" "index.html" "insight.js" "keys.js" "lag.js" "leases.js" "live.js" "load.js"
     "login.js" "main.js" "map.js" "members.js" "overview.js" "page.js" "patch.js" "prefixes.js" "quotas.js" "regions.js"
-    "rights.js" "scan.js" "session.js" "slow.js" "store.js" "stores.js" "style.css" "text.js" "value.js"
+    "rights.js" "scan.js" "session.js" "slow.js" "store.js" "stores.js" "style.css" "text.js" "value.js" "versions.js"
 };
 
 pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
