@@ -4,7 +4,7 @@ use std::process::Command;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::api::gateway::GatewayClient;
 use crate::faults::kill::wait_fully_replicated;
@@ -12,23 +12,45 @@ use crate::harness::clients::output;
 use crate::harness::{NO_FAILOVER, TestCluster, http_get, run, wait_for};
 use browser::Browser;
 
+mod backups;
 pub(crate) mod browser;
+mod drafts;
 mod drill_down;
+mod finding;
 mod freshness;
 mod keys;
 mod logins;
 mod map;
+mod members;
 mod orders;
 mod planted_problems;
 mod prefixes;
+mod transfers;
+mod users;
 
 const MOCK: &str = include_str!("console/mock.js");
+/// The field for a value.
+const DRAFT: &str = "//dialog//textarea";
 
 /// Runs etcdctl at the first server, and returns its output.
 fn etcdctl(cluster: &TestCluster, args: &[&str]) -> String {
     let done = output(Command::new("etcdctl").args(["--endpoints", &cluster.endpoints[0]]).args(args), b"");
     assert!(done.status.success(), "etcdctl {args:?}: {}", String::from_utf8_lossy(&done.stderr));
     String::from_utf8_lossy(&done.stdout).into_owned()
+}
+
+/// Calls the admin API until it succeeds.
+fn admin_api(cluster: &TestCluster, method: &str, request: &Value) -> Value {
+    let client = GatewayClient::new(&cluster.endpoints[0]);
+    wait_for(method, || {
+        let (status, text) = client.ask(&format!("POST /console/api/{method}"), "", &request.to_string(), None);
+        serde_json::from_str::<Value>(&text).ok().filter(|response| status == "200" && response["failed"].is_null())
+    })
+}
+
+/// Returns the id of a new lease, as etcdctl prints it.
+fn grant_lease(cluster: &TestCluster, seconds: u64) -> String {
+    etcdctl(cluster, &["lease", "grant", &seconds.to_string()]).split(' ').nth(1).expect("its id").to_owned()
 }
 
 /// Writes keys of any bytes, with few requests.
@@ -156,7 +178,7 @@ fn every_screen_answers_its_question() {
     screen("Lag");
     browser.reads("All replicas are up to date.");
     browser.check_layout("lag");
-    let lease = etcdctl(&cluster, &["lease", "grant", "3600"]).split(' ').nth(1).expect("its id").to_owned();
+    let lease = grant_lease(&cluster, 3_600);
     etcdctl(&cluster, &["put", "/locks/a", "", "--lease", &lease]);
     screen("Leases");
     browser.shows(&format!("//tr[td='{lease}'][contains(., ' of 60 min')]//a[.='/locks/a']"));
@@ -173,7 +195,7 @@ fn every_screen_answers_its_question() {
     let destination = cluster.path("backups");
     let backup = run(&["backup", "create", &destination, "--next-within", "1h", "--endpoints", &cluster.endpoints[0]]);
     assert!(backup.status.success(), "{}", String::from_utf8_lossy(&backup.stderr));
-    browser.shows("//tr[contains(td, 'backups')][td='every 60 min'][td/span='on time']");
+    browser.shows("//tr[contains(td, 'backups')][td='create, due within 60 min'][td/span='on time']");
     browser.check_layout("backups");
 
     screen("Stores");

@@ -21,6 +21,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const PICTURES: &str = "BRAID_TEST_PICTURES";
 /// The key under which WebDriver names an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+/// WebDriver's code of that key.
+pub const ESCAPE: &str = "\u{e00c}";
 /// A script that returns whether the page has loaded, and fits the window's width. A wide table may scroll, unless it has become cards.
 const FITS: &str = "
     const fits = (element) => element.scrollWidth <= element.clientWidth;
@@ -150,6 +152,28 @@ impl Browser {
         // Control and End, and neither of them any more.
         let text = format!("\u{e009}\u{e010}\u{e000}{text}");
         wait_for(path, || self.call("POST", &format!("{}/value", self.find(path)?), &json!({"text": text})).ok());
+    }
+
+    /// Selects the content of a field, and pastes `text` there through the clipboard.
+    pub fn pastes(&self, path: &str, text: &str) {
+        let field = wait_for(path, || self.find(path));
+        let script = "const [field, text] = arguments;
+            const copy = (event) => { event.clipboardData.setData('text/plain', text); event.preventDefault(); };
+            addEventListener('copy', copy, { once: true });
+            field.focus();
+            field.select();";
+        let args = json!([{ELEMENT: field.rsplit('/').next()}, text]);
+        self.ask("POST", "/execute/sync", &json!({"script": script, "args": args}));
+        // Control with C, and with V.
+        self.presses("\u{e009}c");
+        self.presses("\u{e009}v");
+    }
+
+    /// Presses these keys together.
+    pub fn presses(&self, keys: &str) {
+        let steps = |kind: &'static str| keys.chars().map(move |key| json!({"type": kind, "value": key}));
+        let steps: Vec<Value> = steps("keyDown").chain(steps("keyUp").rev()).collect();
+        self.ask("POST", "/actions", &json!({"actions": [{"type": "key", "id": "keyboard", "actions": steps}]}));
     }
 
     /// Waits until this XPath finds something.

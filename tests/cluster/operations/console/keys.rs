@@ -3,11 +3,9 @@
 use std::path::Path;
 
 use super::browser::Browser;
-use super::{MOCK, etcdctl, noise, put_all, visit};
+use super::{DRAFT, MOCK, etcdctl, grant_lease, noise, put_all, visit};
 use crate::api::gateway::GatewayClient;
 use crate::harness::{TestCluster, cases, wait_for};
-
-const DRAFT: &str = "//dialog//textarea";
 
 fn value(cluster: &TestCluster, key: &str) -> String {
     etcdctl(cluster, &["get", key, "--print-value-only"]).strip_suffix('\n').unwrap_or_default().to_owned()
@@ -66,7 +64,7 @@ fn folders_are_browsed_page_by_page(browser: &Browser, cluster: &TestCluster) {
 
 fn names_are_readable_and_distinct(browser: &Browser, cluster: &TestCluster) {
     // In key order, each with its text.
-    let keys: [(&[u8], &str); 15] = [
+    let keys: [(&[u8], &str); 21] = [
         (br"\x20", r"\\x20"),
         (b"a  b", r"a\x20\x20b"),
         (b"a b", "a b"),
@@ -78,14 +76,20 @@ fn names_are_readable_and_distinct(browser: &Browser, cluster: &TestCluster) {
         ("path\u{200b}".as_bytes(), r"path\xe2\x80\x8b"),
         ("p\u{430}th".as_bytes(), r"p\xd0\xb0th"),
         ("p\u{585}th".as_bytes(), r"p\xd6\x85th"),
+        ("και".as_bytes(), "και"),
+        ("к\u{3b1}т".as_bytes(), r"\xd0\xba\xce\xb1\xd1\x82"),
         ("ключ".as_bytes(), "ключ"),
+        ("м\u{2bc}ята".as_bytes(), "м\u{2bc}ята"),
+        ("ресурс".as_bytes(), "ресурс"),
         ("שלום".as_bytes(), "שלום"),
+        ("ต่างๆ".as_bytes(), "ต่างๆ"),
+        ("サーバー".as_bytes(), "サーバー"),
         ("配置".as_bytes(), "配置"),
         (b"\xff", r"\xff"),
     ];
     put_all(cluster, keys.iter().enumerate().map(|(at, (key, _))| ([b"/t/", *key].concat(), format!("value {at}."))));
     visit(browser, cluster, "keys/%2Ft%2F");
-    browser.reads("15 keys");
+    browser.reads("21 keys");
     assert_eq!(names(browser), keys.map(|(_, text)| text));
     browser.check_layout("names");
     for (at, (_, text)) in keys.iter().enumerate() {
@@ -116,10 +120,6 @@ fn keys_are_created(browser: &Browser, cluster: &TestCluster) {
     browser.button("Create");
     browser.shows("//h1[.='/new/名']");
     assert_eq!([value(cluster, "missing"), value(cluster, "/new/名")], ["new", "other"]);
-
-    put_all(cluster, [("binary", [0, 1, 2])]);
-    visit(browser, cluster, "keys/=binary");
-    browser.reads("Only text can be edited here: change it with etcdctl.");
 }
 
 fn a_conflict_keeps_the_draft(browser: &Browser, cluster: &TestCluster) {
@@ -148,7 +148,7 @@ fn a_deleted_key_an_ended_lease_and_a_lost_response_are_told_apart(browser: &Bro
     browser.shows("//body[not(dialog)]");
     assert_eq!(value(cluster, "shared"), "mine");
 
-    let lease = etcdctl(cluster, &["lease", "grant", "3600"]).split(' ').nth(1).expect("its id").to_owned();
+    let lease = grant_lease(cluster, 3_600);
     etcdctl(cluster, &["put", "shared", "leased", "--lease", &lease]);
     browser.reads("left of 60 min");
     browser.button("Edit");
@@ -217,7 +217,11 @@ fn values_are_exact(browser: &Browser, cluster: &TestCluster) {
     browser.button("Show all 140,000 characters");
     wait_for("all of it", || (browser.run("return document.querySelector('pre').textContent") == *long).then_some(()));
     visit(browser, cluster, "keys/=mixed");
-    browser.reads("change it with etcdctl");
+    browser.button("Edit");
+    browser.adds(DRAFT, "d");
+    browser.button("Write");
+    browser.reads("Written");
+    assert_eq!(value(cluster, "mixed"), "a\r\nb\ncd");
     visit(browser, cluster, "keys/=windows");
     browser.button("Edit");
     browser.adds(DRAFT, "\nc");

@@ -146,6 +146,7 @@ fn an_ended_login_hides_the_draft_until_its_user_is_back(browser: &Browser, site
         browser.types("//dialog//textarea", draft);
         site.change_password(password);
         browser.shows("//body[not(dialog)]//form[@class='login']");
+        browser.reads("Your draft returns if you log in as ann again");
         browser.must_lack(SECRET);
     };
     edit_until_the_login_ends("typed for long", "b");

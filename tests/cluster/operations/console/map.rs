@@ -2,25 +2,15 @@
 
 use serde_json::{Value, json};
 
-use super::MOCK;
 use super::browser::Browser;
-use crate::api::gateway::GatewayClient;
+use super::{MOCK, admin_api};
 use crate::faults::kill::wait_fully_replicated;
 use crate::harness::{NO_FAILOVER, TestCluster, cases, wait_for};
-
-/// Calls the admin API until it succeeds.
-fn admin(cluster: &TestCluster, method: &str, request: &Value) -> Value {
-    let client = GatewayClient::new(&cluster.endpoints[0]);
-    wait_for(method, || {
-        let (status, text) = client.ask(&format!("POST /console/api/{method}"), "", &request.to_string(), None);
-        serde_json::from_str::<Value>(&text).ok().filter(|response| status == "200" && response["failed"].is_null())
-    })
-}
 
 /// The ids of the stores, in the order of the map's rows.
 fn store_ids(cluster: &TestCluster, count: usize) -> Vec<Value> {
     wait_for("all stores", || {
-        let list = admin(cluster, "StoreList", &json!({}));
+        let list = admin_api(cluster, "StoreList", &json!({}));
         let mut stores: Vec<&Value> = list["stores"].as_array()?.iter().collect();
         stores.sort_by_key(|store| store["name"].to_string());
         let ids: Vec<Value> = stores.iter().map(|store| store["store"]["id"].clone()).collect();
@@ -49,7 +39,7 @@ fn the_map_shows_replicas_leaders_and_moves_of_eight_regions() {
         format!("//a[@class='column'][2]/span[{}]", row + 2)
     };
     let region = wait_for("a star in the leader's row", || {
-        let list = admin(&cluster, "RegionList", &json!({}));
+        let list = admin_api(&cluster, "RegionList", &json!({}));
         let state = &list["regions"][1];
         browser.find(&format!("{}[.='★']", cell(state.get("leader_store")?)))?;
         Some(state["report"]["region"].clone())
@@ -58,7 +48,7 @@ fn the_map_shows_replicas_leaders_and_moves_of_eight_regions() {
     let from = &peers[0]["store_id"];
     let to = stores.iter().find(|id| peers.iter().all(|peer| peer["store_id"] != **id)).expect("a fourth store");
     let request = json!({"move_peer": {"region_id": region["id"], "from_store": from, "to_store": to}});
-    let started = admin(&cluster, "RegionPlan", &request);
+    let started = admin_api(&cluster, "RegionPlan", &request);
     // The move may end before the next refresh, so its operator is kept in the list.
     browser.run(&format!("{MOCK} mock('OperatorList', () => ({{ operators: [{}] }}));", started["operator"]));
     browser.click("//th/a[.='Data']");
@@ -69,6 +59,9 @@ fn the_map_shows_replicas_leaders_and_moves_of_eight_regions() {
     browser.click("//a[@class='column'][3]");
     browser.reads("1 region, ");
     browser.shows("//tr[td='b']//option[.='Merge']");
+    // The stores have other regions too.
+    browser
+        .shows("//figure[count(.//div[@class='store']/div[starts-with(., '1 of ')][contains(., ' replicas')]) >= 2]");
 }
 
 #[test]

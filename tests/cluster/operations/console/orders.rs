@@ -16,7 +16,7 @@ fn open_store(browser: &Browser, cluster: &TestCluster, name: &str) {
 }
 
 /// Finds the region of a key, and chooses an action for it. Returns the region's name.
-fn choose(browser: &Browser, cluster: &TestCluster, key: &str, action: &str) -> String {
+pub fn choose(browser: &Browser, cluster: &TestCluster, key: &str, action: &str) -> String {
     visit(browser, cluster, "regions");
     browser.types("//input[@name='key']", key);
     browser.button("Show");
@@ -71,6 +71,8 @@ fn a_search_marks_the_region_and_shows_its_neighbours(browser: &Browser, cluster
     browser.reads("Merging r");
     browser.tab("Events");
     browser.reads(&format!("{source} was merged into {target}"));
+    visit(browser, cluster, &format!("regions?id={}", &source[1..]));
+    browser.reads(&format!("Placement knows no region {source}. A region ends when it is merged"));
 }
 
 fn a_double_click_pauses_a_scheduler_and_health_says_how_to_resume_it(browser: &Browser, cluster: &TestCluster) {

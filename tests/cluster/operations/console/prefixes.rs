@@ -15,6 +15,7 @@ fn prefixes_have_exact_sizes_or_none() {
         quotas_are_refreshed(&browser, &cluster),
         the_largest_of_many_prefixes_comes_first(&browser, &cluster),
         much_data_is_read_only_on_request(&browser, &cluster),
+        measured_sizes_outlast_paging_sorting_and_searching(&browser, &cluster),
     );
 }
 
@@ -41,6 +42,9 @@ fn quotas_are_refreshed(browser: &Browser, cluster: &TestCluster) {
     browser.shows("//section[h2='Quotas']//tr[td='/shop/']/td/span[.='blocked']");
     browser.shows("//span[@id='age'][starts-with(., 'Updated')]");
     browser.check_layout("prefixes");
+    visit(browser, cluster, "growth/%2Fshop%2Fimages%2F");
+    browser.reads("Puts are rejected here, because /shop/ has reached its quota.");
+    browser.check_layout("prefix-blocked");
 }
 
 fn the_largest_of_many_prefixes_comes_first(browser: &Browser, cluster: &TestCluster) {
@@ -63,4 +67,21 @@ fn much_data_is_read_only_on_request(browser: &Browser, cluster: &TestCluster) {
     browser.shows("//tbody[count(tr[td[3]='–'])=2]");
     browser.button("Measure sizes");
     browser.shows("//tbody/tr[1][td='/large/videos/'][td='22.9 MiB']");
+}
+
+fn measured_sizes_outlast_paging_sorting_and_searching(browser: &Browser, cluster: &TestCluster) {
+    // The more keys a prefix has, the smaller it is.
+    let keys = |prefix: usize| (0..110 - prefix).map(move |key| (format!("/many/p{prefix:02}/{key:03}"), key, prefix));
+    let size = |key, prefix| if key == 0 { 1_000 * prefix } else { 0 };
+    put_all(cluster, (0..85).flat_map(keys).map(|(name, key, prefix)| (name, vec![b'v'; size(key, prefix)])));
+    visit(browser, cluster, "growth/%2Fmany%2F");
+    browser.button("Measure sizes");
+    browser.shows("//tbody/tr[1][td='/many/p84/']");
+    browser.click("//a[.='Next']");
+    browser.shows("//tbody[count(tr)=35][tr[1]/td='/many/p34/'][tr[35]/td='/many/p00/'][not(tr/td='–')]");
+    browser.click("//th/a[.='Keys']");
+    browser.shows("//tbody[count(tr)=50][tr[1]/td='/many/p00/'][not(tr/td='–')]");
+    browser.types("//input[@name='search']", "p7");
+    browser.button("Show");
+    browser.shows("//tbody[count(tr)=10][tr[1]/td='/many/p70/'][not(tr/td='–')]");
 }
