@@ -1,10 +1,10 @@
 //! The first regions of a cluster: their ranges, and their stores.
 //!
 //! Pure. The leader's shell allocates the ids, commits the result, and creates the peers. Stores are chosen as schedulers choose them,
-//! first by labels, then by teams, weight and the hash ring, so that the schedulers find nothing to move afterwards.
+//! first by labels, then by their shares, so that the schedulers find nothing to move afterwards.
 
 use braid_planner::{PlannerConfig, RegionMap, ReportedRegion, select_store};
-use braid_proto::id::{PeerId, RegionId, StoreId};
+use braid_proto::id::{PeerId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use bytes::Bytes;
 
@@ -46,18 +46,18 @@ pub fn first_regions(
     let stores = view.stores().count();
     assert!(plan.replicas >= 1 && stores_missing(plan, stores) == 0, "{plan:?} on {stores} stores");
     view.weigh();
-    view.form_copysets(plan.replicas, config.gather_ops > 0, |_| true);
+    view.assign_shares(&PlannerConfig { replicas: plan.replicas, ..config.clone() }, 0);
     let mut ids = first_id..;
     let mut next_id = || ids.next().expect("ids do not run out");
     let mut regions = Vec::with_capacity(plan.split_keys.len() + 1);
     for (position, (start, end)) in bounds(&plan.split_keys).into_iter().enumerate() {
         let id = next_id();
-        // The first region is always on the store colocated with placement's leader, even if labels and ring prefer others. The other
+        // The first region is always on the store colocated with placement's leader, even if labels prefer others. The other
         // replicas are chosen to match.
         let own = own.filter(|own| position == 0 && view.store(*own).is_some());
         let mut chosen = Vec::from_iter(own);
         while chosen.len() < plan.replicas {
-            let next = select_store::first(&view, config, RegionId(id), &chosen);
+            let next = select_store::first(&view, config, &chosen);
             chosen.push(next.expect("there are as many stores as replicas"));
         }
         let leader = own.unwrap_or_else(|| least_leading(&view, &chosen));
@@ -92,9 +92,6 @@ fn bounds(split_keys: &[Bytes]) -> Vec<(Bytes, Bytes)> {
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
-
-    use braid_planner::hash_ring::{VNODES, spread};
-    use consistent_hash_ring::{Ring, RingBuilder};
 
     use super::*;
 
@@ -155,11 +152,13 @@ mod tests {
             let on_cover =
                 |region: &Region| region.peers.iter().filter(|peer| peer.store_id <= count as u64 / 3).count();
             assert!(regions.iter().all(|region| on_cover(region) == 1), "{regions:?}");
+            let stores = |region: &Region| BTreeSet::from_iter(region.peers.iter().map(|peer| peer.store_id));
+            assert_eq!(BTreeSet::from_iter(regions.iter().map(stores)).len(), count / 3, "each has the same followers");
         }
     }
 
     #[test]
-    fn with_more_stores_than_replicas_the_ring_chooses_distinct_ones() {
+    fn with_more_stores_than_replicas_distinct_ones_are_chosen() {
         let regions = first_regions(&plan(&["b", "c", "d", "e", "f", "g", "h"], 3), stores(7), 1);
         for region in &regions {
             let chosen: BTreeSet<u64> = region.peers.iter().map(|p| p.store_id).collect();
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_region_is_on_the_leaders_store_even_if_the_ring_prefers_others() {
+    fn the_first_region_is_on_the_leaders_store_even_if_others_are_preferred() {
         for first_id in 1..40 {
             let regions = first_regions(&plan(&["m"], 3), stores(9), first_id);
             let chosen: BTreeSet<u64> = regions[0].peers.iter().map(|p| p.store_id).collect();
@@ -224,16 +223,6 @@ mod tests {
             region.peers.iter().for_each(|peer| *held.entry(peer.store_id).or_default() += 1);
         }
         assert!((28..=32).contains(&held[&1]) && held[&5] >= 55, "{held:?}");
-    }
-
-    #[test]
-    fn adding_a_store_moves_few_regions() {
-        let regions: Vec<u64> = (1..=1_000).collect();
-        let ring = |count| -> Ring<u64> { RingBuilder::default().vnodes(VNODES).nodes_iter(1..=count).build() };
-        let (before, after) = (ring(9), ring(10));
-        let stays = |region: &&u64| before.replicas(spread(**region)).next() == after.replicas(spread(**region)).next();
-        let stayed = regions.iter().filter(stays).count();
-        assert!((850..950).contains(&stayed), "about one in ten regions moves: {stayed}");
     }
 
     #[test]

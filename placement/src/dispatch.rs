@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use braid_planner::forecast::Forecast;
 use braid_planner::locations::Machines;
 use braid_planner::replaced_stores::ReplacedStores;
 use braid_planner::{
@@ -143,6 +144,8 @@ pub struct OperatorDispatcher {
     has_default_replicas: bool,
     /// Regions whose replicas differed according to an earlier leader's notes, and that this leader has not compared yet.
     pub inherited_mismatches: BTreeSet<RegionId>,
+    /// The last forecast for `rebalance`, and until when it is reused.
+    pub forecast: Option<(Forecast, u64)>,
     machines: Machines,
     /// The IP addresses that host names in peer addresses stand for, see `machines`.
     aliases: BTreeMap<String, IpAddr>,
@@ -179,6 +182,7 @@ impl OperatorDispatcher {
             has_replicas_flag: setup.has_replicas_flag,
             has_default_replicas: false,
             inherited_mismatches: BTreeSet::new(),
+            forecast: None,
             machines: Machines::default(),
             aliases: BTreeMap::new(),
             surge_voters: 0,
@@ -204,6 +208,11 @@ impl OperatorDispatcher {
     /// The settings in effect. During a surge, the planner's own configuration has more replicas.
     pub fn settings(&self) -> &SchedulerSettings {
         &self.settings
+    }
+
+    /// Whether the replication factor follows the cluster's growth.
+    pub fn has_default_replicas(&self) -> bool {
+        self.has_default_replicas
     }
 
     /// Where processes run, as of the last [`Self::sync`].

@@ -400,6 +400,8 @@ fn wrong_flags_say_what_to_do() {
         ("admin operator cancel", "missing <REGION|--all>"),
         ("admin operator cancel 7 --all", "cannot be used with"),
         ("admin rebalance --status --timeout 5", "cannot be used with"),
+        ("admin rebalance --add 3", "--dry-run"),
+        ("admin rebalance --dry-run --status", "cannot be used with"),
         ("admin rebalance --timeout 0", "--timeout: specify a number of seconds above 0"),
     ];
     for (text, expect) in cases {

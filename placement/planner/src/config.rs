@@ -143,6 +143,11 @@ impl PlannerConfig {
         replaced || store.is_lost(now_ms, self.store_down_ms_max)
     }
 
+    /// Whether a store keeps its replicas and may get more, although it may be unresponsive now.
+    pub fn keeps(&self, store: &StoreView, now_ms: u64) -> bool {
+        !store.draining && !self.should_replace_store(store, now_ms)
+    }
+
     /// Whether a store is being emptied. That of a learner gets no votes either, but keeps its replicas.
     pub fn is_drained(&self, store: &StoreView) -> bool {
         store.draining && !self.learning.contains(&store.id)

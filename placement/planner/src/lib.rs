@@ -17,6 +17,9 @@
 //! 3. A step of an operator is done when reports show it. A new placement leader resumes the moves in its predecessor's `handover_notes`,
 //!    and repairs whatever else was left half done.
 //!
+//! Leaders follow the data, and data never follows the leaders: a replica is copied only if it is missing, leaving, badly isolated or on a
+//! full or overloaded store, or if stores differ by more than the tolerance.
+//!
 //! Balancing always comes to an end: bytes, leaders and load move only if that reduces a sum of squares over all stores, replicas never
 //! move closer together, and only `schedulers::load` moves hot regions. There are deliberately no clocks, randomness or I/O but logs.
 
@@ -28,15 +31,14 @@ use braid_proto::pb::{LeaderlessReplica, Region, StalePeer};
 mod config;
 mod estimate;
 pub mod failure_domains;
+pub mod forecast;
 pub mod handover_notes;
-pub mod hash_ring;
 pub mod locations;
 pub mod map;
 pub mod operator;
 pub mod operators;
 pub mod order_response;
 pub mod plan;
-pub mod preference;
 mod priority;
 pub mod replaced_stores;
 pub mod risks;
@@ -63,7 +65,6 @@ pub use operators::{EndedOperator, OperatorController, OperatorOutcome, Operator
 pub use order_response::OrderResponse;
 pub use plan::{OperatorPlan, PlanOrigin, PlanPriority};
 pub use scheduler::{SchedulerKind, SchedulerProposal};
-pub use schedulers::load::RemainingMoves;
 pub use schedulers::scatter::ScatterOutcome;
 pub use settings::{SchedulerSettings, SettingSpec};
 pub use step::{OperatorStep, SplitAt};
@@ -245,11 +246,10 @@ impl Planner {
         );
         schedulers::load::utilisation::update(&mut self.map, &self.config, now_ms);
         self.map.forget_lost_choices();
+        self.map.notice_joins(now_ms);
         self.map.expire_relabelling(now_ms);
-        let has_copysets = !self.is_paused(SchedulerKind::Teams);
-        self.map.form_copysets(self.config.replicas, self.config.gather_ops > 0, |store| {
-            has_copysets && !self.config.should_replace_store(store, now_ms)
-        });
+        self.map.assign_shares(&self.config, now_ms);
+        self.map.ignores_partners = self.is_paused(SchedulerKind::Teams);
         schedulers::load::gathering::update(
             &mut self.map,
             &self.config,
@@ -284,6 +284,7 @@ impl Planner {
 
     /// Runs repair between ticks, up to the limit of operators in progress.
     pub fn repair_now(&mut self, now_ms: u64) -> Vec<OperatorOrder> {
+        self.map.assign_shares(&self.config, now_ms);
         self.run(SchedulerKind::Repair, self.config.operators_max, now_ms)
     }
 
@@ -343,15 +344,6 @@ impl Planner {
         kind.propose(&self.map, &self.config, now_ms)
     }
 
-    /// What the scheduler for load will still move, beyond the operators in progress. No moves only if it wants nothing.
-    pub fn load_left(&self, now_ms: u64) -> RemainingMoves {
-        let left = |kind| {
-            schedulers::load::left(&scheduler::SchedulerPass { map: &self.map, config: &self.config, now_ms, kind })
-        };
-        let (hot, leaders) = (left(SchedulerKind::Hot), left(SchedulerKind::Leaders));
-        RemainingMoves { moves: hot.moves + leaders.moves, bytes: hot.bytes + leaders.bytes }
-    }
-
     /// Why none of these plans can start now; `None` if one can, or if there are none.
     pub fn rejection_reason(&self, plans: &[OperatorPlan]) -> Option<String> {
         let mut refusals = plans.iter().map(|plan| self.operators.may_start(plan, &self.map, &self.config).err());
@@ -381,11 +373,17 @@ impl Planner {
                 text = proposal.message;
             }
             let before = started;
+            let mut receivers = BTreeSet::new();
             for plan in proposal.plans {
-                let region = plan.region;
+                let (region, receiving) = (plan.region, BTreeSet::from_iter(plan.receivers()));
+                // The plan chose its store before that got another replica, and the next proposal may choose a better one.
+                if !receivers.is_disjoint(&receiving) {
+                    continue;
+                }
                 match self.operators.start(plan, &mut self.map, &self.config, now_ms) {
                     Ok(_) => {
                         started += 1;
+                        receivers.extend(receiving);
                         if kind == SchedulerKind::Scatter {
                             self.map.scatter.remove(&region);
                         }

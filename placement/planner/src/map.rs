@@ -33,8 +33,8 @@ mod accounting;
 mod backoff;
 mod changes;
 mod completeness;
-mod copysets;
 mod cover;
+mod data_shares;
 mod deletes;
 mod index;
 mod keys;
@@ -43,7 +43,9 @@ mod load_shares;
 mod merged;
 mod mismatches;
 mod partial_reports;
+mod partners;
 mod pre_splits;
+mod projection;
 mod region;
 mod removed_peers;
 mod reports;
@@ -58,7 +60,6 @@ mod weights;
 pub use backoff::RegionBackoff;
 pub use changes::RegionMapChange;
 pub use completeness::{CompleteMap, UnreportedRange, UnreportedRanges};
-pub use copysets::{Copysets, FREE_STORES_MAX};
 pub use cover::choose_cover;
 pub use index::{RegionIndexes, around};
 use merged::KnownMerges;
@@ -71,7 +72,6 @@ pub use store::{StoreAvailability, StoreRemovalState, StoreTotals, StoreView};
 pub use stores::{LOCATION_LABELS_MAX, PartialLabel, RELABEL_WAIT_MS, WEIGHT_MIN};
 pub use under_replicated::LAGS_LONG_MS;
 
-use super::preference::StorePreference;
 use super::scheduler_kind::SchedulerKind;
 
 /// Most leaders that stay where administrators have put them. All are stored in one row of placement's state.
@@ -103,8 +103,15 @@ pub struct RegionMap {
     pub holds_partial_labels: bool,
     /// See `mismatches`.
     differing: BTreeSet<RegionId>,
-    preference: StorePreference,
-    copysets: Copysets,
+    /// The sum of [`RegionView::weight_bytes`] over all regions.
+    data_bytes: u64,
+    /// See `partners`.
+    cover: BTreeSet<StoreId>,
+    pub(super) ignores_partners: bool,
+    /// The number of stores at the last tick.
+    known_stores: usize,
+    /// Until when the balance of bytes waits for further stores to join.
+    pub(super) joining_until_ms: u64,
     ended: KnownMerges,
     removed: RemovedPeers,
     parts: PartialReports,
@@ -117,7 +124,7 @@ pub struct RegionMap {
     pub is_restoring: bool,
     /// Regions that an administrator wants scattered.
     pub scatter: super::scatter_state::ScatterState,
-    /// The stores that administrators have made leaders of regions, as long as they lead them.
+    /// The stores that administrators have made leaders of regions, as long as they lead them and no store joins.
     pub(super) chosen_leaders: BTreeMap<RegionId, StoreId>,
     /// See `pre_splits`.
     pre_splits: BTreeSet<RegionId>,
@@ -163,6 +170,11 @@ impl RegionMap {
     /// may be behind. A store that has given up its peer of a region remembers the id, and accepts only higher ones, too.
     pub fn newest_id(&self) -> u64 {
         self.newest_id
+    }
+
+    /// The size of one replica of every region.
+    pub fn data_bytes(&self) -> u64 {
+        self.data_bytes
     }
 
     pub fn index(&self) -> &RegionIndexes {

@@ -3,7 +3,7 @@
 /// The priority of a plan. An operator can be replaced by a plan of a higher priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PlanPriority {
-    /// Housekeeping that can always wait: merges, and moves into teams.
+    /// Housekeeping that can always wait: merges.
     Low,
     /// Balancing bytes, leaders and load.
     Balance,

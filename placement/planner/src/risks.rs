@@ -111,6 +111,7 @@ impl ClusterLists {
             Order::StoreRemove(remove) => Ok(removal::of_store(self, StoreId(remove.store_id))),
             Order::RegionPlan(request) => region_plan::judge(self, request),
             Order::SetReplicas(set) => Ok(removal::of_replicas(self, set.replicas as usize)),
+            Order::AddStores(_) => Ok(Default::default()),
         };
         match judged {
             Ok((effect, risks)) => DryRunResponse { effect, risks, ..DryRunResponse::default() },

@@ -7,7 +7,7 @@ use braid_proto::id::{RegionId, StoreId};
 use super::map::TargetPlacement;
 
 /// Regions that administrators want scattered.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ScatterState {
     /// Where regions should go.
     pub(crate) goals: BTreeMap<RegionId, TargetPlacement>,
@@ -19,7 +19,7 @@ pub struct ScatterState {
 }
 
 /// What each store has of a group: planned regions count at their goals, the others where they are.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ScatterCounts {
     pub(crate) replicas: usize,
     pub(crate) peers: BTreeMap<StoreId, usize>,

@@ -64,7 +64,11 @@ pub(super) struct SchedulerPass<'a> {
 impl<'a> SchedulerPass<'a> {
     /// Differs in each round, so that other regions are checked than the last time.
     pub fn seed(&self) -> u64 {
-        crate::hash_ring::spread(self.now_ms ^ self.kind as u64)
+        // splitmix64's last step, which gives the same result on every machine.
+        let mixed = self.now_ms ^ self.kind as u64;
+        let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
     }
 
     /// Some of these regions, and others in the next round.

@@ -35,7 +35,7 @@ pub enum SchedulerKind {
     Room,
     /// Merges regions that have long been empty into small neighbours.
     MergeEmpty,
-    /// Moves regions into teams, so that each store shares regions with few others, and onto the stores where leaders gather.
+    /// Starts nothing. Unless it is paused, the other schedulers prefer stores that already share regions (`map::partners`).
     Teams,
 }
 

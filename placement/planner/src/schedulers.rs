@@ -1,8 +1,6 @@
 //! The individual schedulers, and the checks of stores that they act on.
 
 mod balance_replicas;
-mod balance_tolerance;
-mod copysets;
 mod drain;
 mod evict_leaders;
 mod labels;

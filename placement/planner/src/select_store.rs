@@ -3,18 +3,16 @@
 //! 1. The store must accept the replica: it responds, is not being drained, has space, and has no peer of the region.
 //! 2. Of those, the stores that are least crowded by labels.
 //! 3. Of those, the stores that are not slow, if there are any: a copy to a slow store may run out of time again and again.
-//! 4. Of those, the partners of as many of the other replicas' stores as possible (`map::Copysets`).
-//! 5. Of those, the stores that hold no more than their share, in the order of the ring. If all hold more, the emptiest one.
-//!    Before the ring, they are ordered by whether they give the region exactly one replica on the cover (`map::cover`).
+//! 4. Of those, the stores that the replica brings closer to their share (`map::data_shares`), and that lack at least half as much as any
+//!    other. If there are none, the store that exceeds its share least.
+//! 5. Of those, the best for the cover, one that can receive at once, and the best for partners (`map::partners`), in this order.
 //!
 //! The first rule may leave out the store that the second would choose. `check_place` tells drains and repair when to wait for it.
 
-use std::collections::BTreeSet;
-
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::StoreId;
 
 use super::PlannerConfig;
-use super::map::{RegionMap, RegionView, StoreView};
+use super::map::{REGION_BYTES_MIN, RegionMap, RegionView, StoreView};
 
 /// Why an empty store gets nothing while [`PlannerConfig::keeps_only_copies`] is set.
 pub const ONLY_COPIES: &str = "an empty store gets no region's only replica, unless `replicas` is set to 1";
@@ -82,16 +80,25 @@ pub fn target(
     region: &RegionView,
     staying: &[StoreId],
 ) -> Result<StoreId, String> {
-    // Usually a partner is as good as a store can be. Then the others, which may be a thousand, need not be compared.
-    let copysets = map.copysets();
-    let is_ideal = |store: &&StoreView| {
-        store.slow.is_none()
-            && copysets.count_non_partners(staying, store.id) == 0
-            && map.crowding_added(staying, store.id) == copysets.crowding_added_min(staying.len())
-    };
-    let partners = staying.iter().take(1).flat_map(|first| copysets.partners(*first)).filter_map(|id| map.store(id));
-    target_among(map, config, region, staying, partners.filter(is_ideal))
-        .or_else(|_| target_among(map, config, region, staying, map.stores()))
+    let mut refused = Vec::new();
+    let mut open: Vec<&StoreView> = Vec::new();
+    for store in map.stores() {
+        let voter = region.reported.region.peer_on(store.id).is_some_and(|peer| !peer.learner);
+        let learner_ill = region
+            .reported
+            .region
+            .peer_on(store.id)
+            .is_some_and(|peer| peer.learner && !region.is_peer_healthy(map, peer));
+        if voter || learner_ill || staying.contains(&store.id) {
+            refused.push(format!("{} already has a peer", store.title()));
+        } else if let Err(why) = accepts(store, region.reported.bytes, config) {
+            refused.push(why);
+        } else {
+            open.push(store);
+        }
+    }
+    best(map, config, region.weight_bytes(), staying, open)
+        .ok_or_else(|| format!("no store can accept a replica of {}: {}", region.id(), shortened(refused)))
 }
 
 /// Whether `to`, the best store that accepts a replica of `region` now, is as good by labels as all that `may_return`.
@@ -119,64 +126,41 @@ pub fn check_place(
     ))
 }
 
-fn target_among<'a>(
-    map: &RegionMap,
-    config: &PlannerConfig,
-    region: &RegionView,
-    staying: &[StoreId],
-    stores: impl Iterator<Item = &'a StoreView>,
-) -> Result<StoreId, String> {
-    let mut refused = Vec::new();
-    let mut open: Vec<&StoreView> = Vec::new();
-    for store in stores {
-        let voter = region.reported.region.peer_on(store.id).is_some_and(|peer| !peer.learner);
-        let learner_ill = region
-            .reported
-            .region
-            .peer_on(store.id)
-            .is_some_and(|peer| peer.learner && !region.is_peer_healthy(map, peer));
-        if voter || learner_ill || staying.contains(&store.id) {
-            refused.push(format!("{} already has a peer", store.title()));
-        } else if let Err(why) = accepts(store, region.reported.bytes, config) {
-            refused.push(why);
-        } else {
-            open.push(store);
-        }
-    }
-    best(map, region.id(), staying, open)
-        .ok_or_else(|| format!("no store can accept a replica of {}: {}", region.id(), shortened(refused)))
-}
-
 /// The store for the next replica of a new region. If no store accepts it, any store will do: a cluster has to start with the stores that
 /// it has.
-pub fn first(map: &RegionMap, config: &PlannerConfig, region: RegionId, staying: &[StoreId]) -> Option<StoreId> {
+pub fn first(map: &RegionMap, config: &PlannerConfig, staying: &[StoreId]) -> Option<StoreId> {
     let free = || map.stores().filter(|store| !staying.contains(&store.id));
     let open = free().filter(|store| accepts(store, 0, config).is_ok()).collect();
-    best(map, region, staying, open).or_else(|| best(map, region, staying, free().collect()))
+    let best_of = |stores| best(map, config, REGION_BYTES_MIN, staying, stores);
+    best_of(open).or_else(|| best_of(free().collect()))
 }
 
-/// The best of the stores that accept a replica; `None` if there are none.
-fn best(map: &RegionMap, region: RegionId, staying: &[StoreId], mut open: Vec<&StoreView>) -> Option<StoreId> {
+/// The best of the stores that accept a replica of `bytes`; `None` if there are none.
+fn best(
+    map: &RegionMap,
+    config: &PlannerConfig,
+    bytes: u64,
+    staying: &[StoreId],
+    mut open: Vec<&StoreView>,
+) -> Option<StoreId> {
     let crowding = |store: &&StoreView| map.crowding_added(staying, store.id);
     let least = open.iter().map(crowding).min()?;
     open.retain(|store| crowding(store) == least);
     if open.iter().any(|store| store.slow.is_none()) {
         open.retain(|store| store.slow.is_none());
     }
-    let strangers = |store: &&StoreView| map.copysets().count_non_partners(staying, store.id);
-    let fewest = open.iter().map(strangers).min()?;
-    open.retain(|store| strangers(store) == fewest);
-    let mean = mean_fill(map);
-    let mut roomy: BTreeSet<StoreId> =
-        open.iter().filter(|store| store.bytes_score() <= mean).map(|store| store.id).collect();
-    let misfit = |id: &StoreId| map.copysets().cover_misfit(&[staying, &[*id]].concat());
-    let least_misfit = roomy.iter().map(misfit).min();
-    roomy.retain(|id| Some(misfit(id)) == least_misfit);
-    let preferred = roomy.first().and_then(|_| map.preference().clockwise(region).find(|id| roomy.contains(id)));
-    preferred.or_else(|| {
-        let emptiest = open.iter().min_by(|a, b| a.bytes_score().total_cmp(&b.bytes_score()).then(a.id.cmp(&b.id)));
-        emptiest.map(|store| store.id)
-    })
+    let lack = |store: &StoreView| -map.excess(store) / store.data_weight;
+    let most = open.iter().copied().map(lack).reduce(f64::max)?;
+    let is_wanting = |store: &StoreView| -map.excess(store) >= bytes as f64 / 2.0 && lack(store) >= most / 2.0;
+    open.retain(|store| is_wanting(store) || lack(store) == most);
+    open.sort_by(|a, b| lack(b).total_cmp(&lack(a)));
+    let best = open.into_iter().min_by_key(|store| {
+        let stores = [staying, &[store.id]].concat();
+        // The last place is reserved for repair.
+        let is_busy = store.receiving + 1 >= config.snapshots_receiving_max.max(2);
+        (map.cover_misfit(&stores), is_busy, map.new_pairs(&stores))
+    });
+    best.map(|store| store.id)
 }
 
 /// Bytes per unit of data weight that each store in service would hold if all were equally full.

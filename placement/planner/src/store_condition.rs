@@ -83,8 +83,6 @@ pub struct GatheringState {
     pub is_beside_sequencer: bool,
     /// Whether the leaders of regions without load gather too.
     pub takes_idle_regions: bool,
-    /// Whether replicas move, so that each gathering region has one on `stores`.
-    pub shapes_copysets: bool,
     /// The usage from which a store receives no more leaders.
     pub calm_percent: f64,
     /// The load has been high enough for gathering.

@@ -2,7 +2,6 @@
 
 mod backoff;
 mod convergence;
-mod copysets;
 mod deletes;
 mod drain;
 mod empty;
@@ -18,8 +17,10 @@ mod low_space;
 mod mismatches;
 mod moves;
 mod only_copies;
+mod partners;
 mod removal;
 mod repair;
+mod resizing;
 mod scripts;
 mod sim;
 mod spread;

@@ -17,7 +17,6 @@ use tonic::{Request, Response, Status};
 
 use super::insight;
 use crate::context::{CommitError, PlacementContext};
-use crate::membership::growth::{self, GrowthObstacle};
 use crate::upgrade;
 
 pub mod audit;
@@ -25,6 +24,7 @@ mod balance;
 mod dry_run;
 pub mod health;
 mod members;
+mod planned_copies;
 mod quotas;
 mod regions;
 mod schedulers;
@@ -219,16 +219,7 @@ impl Admin for AdminService {
 
     async fn balance(&self, _: Request<BalanceRequest>) -> Result<Response<BalanceResponse>, Status> {
         answer!(self, BalanceResponse, |context, term, answer| {
-            context.resync(term);
-            let leader_cache = context.leader_cache(term);
-            let mut found = balance::balance(&leader_cache.dispatch, &context.setup.paused);
-            if let Some(growth) = growth::pending_replicas(context, &leader_cache.dispatch)
-                && growth.obstacle != Some(GrowthObstacle::Unavailable)
-            {
-                found.balanced &= growth.obstacle.is_some();
-                let lines = if growth.obstacle.is_some() { &mut found.stays } else { &mut found.waits_for };
-                lines.push(tolerance::describe_growth(&leader_cache, growth));
-            }
+            let found = balance::run(context, term).await.map_err(Status::unavailable)?;
             answer = BalanceResponse { header: answer.header, ..found };
         })
     }

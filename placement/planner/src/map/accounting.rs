@@ -36,7 +36,7 @@ impl RegionMap {
             self.unreported.insert(id, region);
             return self.update_gaps(&start);
         }
-        self.copysets.add(&region);
+        self.count_partners(&region, 1);
         self.count(&region, |sum, amount| *sum += amount);
         let leader = region.leader_store();
         for store in region.stores() {
@@ -58,7 +58,7 @@ impl RegionMap {
         }
         let region = self.regions.remove(&id)?;
         self.index.remove(&region);
-        self.copysets.remove(id);
+        self.count_partners(&region, -1);
         self.count(&region, |sum, amount| *sum -= amount);
         for store in region.stores() {
             let store = self.store_mut(store);
@@ -70,6 +70,7 @@ impl RegionMap {
     }
 
     fn count(&mut self, region: &RegionView, add: impl Fn(&mut u64, u64)) {
+        add(&mut self.data_bytes, region.weight_bytes());
         let mut count_on = |id: StoreId, planned: bool, leads: bool| {
             let store = self.store_mut(id);
             let sums = if planned { &mut store.planned } else { &mut store.held };

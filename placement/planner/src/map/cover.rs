@@ -4,15 +4,13 @@
 //! smallest. Otherwise the cover is the oldest stores, zone by zone, until they have one replica's share of the data. "Zone" stands for the
 //! widest location label by which stores differ.
 //!
-//! Where replicas would have to follow it, the cover depends only on labels, weights and ids. So a restart or a new placement leader
-//! moves no data.
+//! No replica moves because of the cover. It only decides between equally good places (`partners`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::StoreId;
 
 use super::StoreView;
-use super::stores::closeness;
 
 /// The cover among `stores`, which are ordered by id. It contains only stores that `is_eligible` accepts, even if those are too few.
 /// `sequencer`: the store in the process of the placement leader.
@@ -52,29 +50,4 @@ pub fn choose_cover(
         lacking = lacking.saturating_sub(hundredths(store));
     }
     cover
-}
-
-/// One team for each store of the cover, so that a leading store has the same followers in all its regions. Every store is in exactly one
-/// team. Empty unless such teams keep data balanced, and are all equally well isolated by labels.
-pub(super) fn teams_around(cover: &BTreeSet<StoreId>, stores: &[&StoreView], replicas: usize) -> Vec<Vec<StoreId>> {
-    let are_alike = stores.windows(2).all(|pair| pair[0].data_weight == pair[1].data_weight);
-    if cover.len() < 2 || cover.len() * replicas != stores.len() || !are_alike {
-        return Vec::new();
-    }
-    let (leading, mut free): (Vec<&StoreView>, Vec<&StoreView>) =
-        stores.iter().partition(|store| cover.contains(&store.id));
-    let (mut teams, mut crowdings) = (Vec::new(), BTreeSet::new());
-    for first in leading {
-        let (mut team, mut crowding) = (vec![first], 0);
-        while team.len() < replicas {
-            let added = |store: &&StoreView| team.iter().map(|own| closeness(&own.location, &store.location)).sum();
-            let (least, position): (u64, usize) = free.iter().map(added).zip(0..).min().expect("stores were counted");
-            crowding += least;
-            team.push(free.remove(position));
-        }
-        team.sort_unstable_by_key(|store| store.id);
-        teams.push(team.iter().map(|store| store.id).collect());
-        crowdings.insert(crowding);
-    }
-    if crowdings.len() == 1 { teams } else { Vec::new() }
 }

@@ -9,7 +9,7 @@ use super::region::RegionView;
 use super::reports::ReportedRegion;
 
 /// Indexes and sums. Only the first four include regions that no leader or replica has reported.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct RegionIndexes {
     /// By first key.
     pub by_start: BTreeMap<Bytes, RegionId>,

@@ -79,6 +79,10 @@ pub struct StoreView {
     pub weight: f64,
     /// Its share of the data relative to other stores; above 0. See `weights`.
     pub data_weight: f64,
+    /// The part of all data of which it should hold a replica, 0 to 1. See `data_shares`.
+    pub share: f64,
+    /// The stores with which it shares regions after the operators in progress, and how many regions.
+    pub partners: BTreeMap<StoreId, usize>,
     /// The capacity by which it was last weighed.
     pub(super) weighed_bytes: u64,
     /// How many bytes it may hold, limited by its disk and its quota; 0 if it has not reported yet.
@@ -152,6 +156,8 @@ impl StoreView {
             labels: BTreeMap::new(),
             weight: 1.0,
             data_weight: 1.0,
+            share: 0.0,
+            partners: BTreeMap::new(),
             weighed_bytes: 0,
             capacity_bytes: 0,
             available_bytes: 0,

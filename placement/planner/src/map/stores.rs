@@ -11,7 +11,6 @@ use braid_proto::text::counted;
 use super::store::{StoreAvailability, StoreView};
 use super::{RegionMap, ReportedRegion};
 use crate::failure_domains;
-use crate::preference::StorePreference;
 use crate::store_condition::Slowness;
 
 /// Most location labels that can be told apart: each takes one byte of the measure of crowding, below the byte for machines.
@@ -22,6 +21,9 @@ pub const WEIGHT_MIN: f64 = 0.01;
 /// How long after a change of a label that only some stores have no replica moves for it. Labels arrive one store at a time, and the first
 /// stores to get one would otherwise get a replica of every region.
 pub const RELABEL_WAIT_MS: u64 = 600_000;
+
+/// Stores that are started together join within this time of each other. Replicas that moved to the first alone would have to move again.
+const JOINING_MS: u64 = 5_000;
 
 /// The position of the highest byte of a crowding.
 const MACHINE_SHIFT: usize = 8 * LOCATION_LABELS_MAX;
@@ -103,10 +105,6 @@ impl RegionMap {
         self.store(self.colocated_with_leader?)
     }
 
-    pub fn preference(&self) -> &StorePreference {
-        &self.preference
-    }
-
     /// Adds a store, or updates its labels and weight.
     pub fn put_store(&mut self, id: StoreId, labels: BTreeMap<String, String>, weight: f64) {
         // The stores that a new leader finds have not just got their labels.
@@ -166,6 +164,16 @@ impl RegionMap {
     pub fn set_replicas(&mut self, replicas: usize) {
         if std::mem::replace(&mut self.replicas, replicas) != replicas && self.has_unknown_location {
             self.locate_all();
+        }
+    }
+
+    /// Reacts to stores that have joined since the last tick. Leaders that administrators have placed, which may be all after a scatter,
+    /// are balanced again.
+    pub(crate) fn notice_joins(&mut self, now_ms: u64) {
+        let stores = self.stores().count();
+        if stores > std::mem::replace(&mut self.known_stores, stores) && self.has_ticked {
+            self.joining_until_ms = now_ms + JOINING_MS;
+            self.chosen_leaders.clear();
         }
     }
 
@@ -313,7 +321,7 @@ fn locate(location_labels: &[String], distinguishing: &[bool], labels: &BTreeMap
 }
 
 /// The crowding of two stores with these locations.
-pub(super) fn closeness(one: &[Option<u64>], other: &[Option<u64>]) -> u64 {
+fn closeness(one: &[Option<u64>], other: &[Option<u64>]) -> u64 {
     (0..shared_levels(one, other)).map(pair_weight).sum()
 }
 

@@ -25,7 +25,7 @@ impl RegionMap {
         }
     }
 
-    /// Computes the data weight of every store, and the ring from them. This sorts all stores, so call it once after updating them.
+    /// Computes the data weight of every store. This sorts all stores, so call it once after updating them.
     pub fn weigh(&mut self) {
         let by_capacity = |store: &&StoreView| {
             store.follows_capacity() && store.weighed_bytes > 0 && store.state != StoreAvailability::Removed
@@ -46,8 +46,6 @@ impl RegionMap {
             let hundredths = (*bytes as f64 / median as f64 * 100.0).round();
             self.stores.entry(*id).and_modify(|store| store.data_weight = (hundredths / 100.0).max(WEIGHT_MIN));
         }
-        let lasts = |store: &&StoreView| store.joined && !store.draining && store.state != StoreAvailability::Removed;
-        self.preference.set(self.stores.values().filter(lasts).map(|store| (store.id, store.data_weight)));
     }
 }
 

@@ -21,7 +21,7 @@ pub(super) fn judge(lists: &ClusterLists, ids: &[StoreId]) -> (String, Vec<Risk>
     let effect = match replicas {
         0 => "No replicas have to move, and no new ones arrive until the drain is stopped.".to_owned(),
         _ => format!(
-            "{} ({}) will move to other stores, after the leaders. The drain can be stopped at any time.",
+            "The drain takes away {} ({}), after the leaders, and can be stopped at any time.",
             counted(replicas, "replica", "replicas"),
             rounded(bytes)
         ),

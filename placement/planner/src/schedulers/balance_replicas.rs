@@ -1,38 +1,30 @@
 //! Balance of bytes: moves replicas from full stores to empty ones, by data weight, until the stores differ by less than the tolerance.
 //!
-//! A replica moves only if afterwards the source is still at least as full as the target. So every move reduces the sum of squares over all
-//! stores, and balancing comes to an end. A store that lacks leaders gets leaders with their replicas, and any other gets followers. Of
-//! these, regions that prefer it by the ring go first. Hot regions go last, and not at all while the hot scheduler copies replicas, so
-//! that the two do not move the same region back and forth. No replica moves to a slow store. Deletes cause no move:
-//! sums leave out the growth that they cause, and a region with only history stays where it is.
+//! 1. A replica moves only if afterwards the source is still at least as full as the target. So every move reduces the sum of squares over
+//!    all stores, and balancing comes to an end.
+//! 2. Replicas go from stores above their share to stores below it (`map::data_shares`), so that none is copied twice. Other moves come
+//!    only when none of these is left, and no repair or drain is in progress.
+//! 3. The cover, partners (`map::partners`) and leaders only decide between such moves (`search`).
 //!
-//! Before the ring, it counts whether a move suits the cover (`map::cover`). While leaders gather, a region loses its last replica there
-//! only beyond an [`ImbalanceAllowance`].
-//!
-//! A small cluster with teams first tries the moves that lead into a team (`into_teams`). A large cluster finds its moves in another way
-//! (`between_copysets`), and so does a small one with teams while leaders gather.
+//! Hot regions go last, and not at all while the hot scheduler copies replicas, so that the two do not move the same region back and
+//! forth. No replica moves to a slow store. Deletes cause no move: sums leave out the growth that they cause, and a region with only
+//! history stays where it is.
 
 use std::collections::BTreeMap;
 
 use braid_proto::id::StoreId;
 use braid_proto::text::counted;
 
-use crate::map::{REGION_BYTES_MIN, RegionView, StoreView, around};
-use crate::scheduler::{PlanCandidate, SchedulerPass, SchedulerProposal, first_ready};
-use crate::schedulers::balance_tolerance::BalanceTolerance;
-use crate::schedulers::copysets::{ImbalanceAllowance, ReplicaMove, leaves_cover};
+use crate::map::{REGION_BYTES_MIN, RegionView, StoreView};
+use crate::scheduler::{PlanCandidate, SchedulerPass, SchedulerProposal};
 use crate::schedulers::load;
 use crate::select_store;
 
-mod between_copysets;
-mod into_teams;
+mod search;
 
-/// Full stores tried in one pass.
-const SOURCES_MAX: usize = 16;
-/// Empty stores tried for each of them.
-const TARGETS_MAX: usize = 8;
-/// Regions of a store checked in one pass.
-const CHECKED_MAX: usize = 48;
+/// The error of a store's size under load: about its memtables and the first level of its files. In a small store, it counts with at most
+/// half of the mean.
+const ERROR_BYTES_MAX: f64 = (256 << 20) as f64;
 
 pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let (map, config) = (pass.map, pass.config);
@@ -45,37 +37,26 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
     let [full, .., empty] = stores[..] else {
         return SchedulerProposal::nothing("fewer than two stores are in service");
     };
-    let (tolerance, apart) = (BalanceTolerance::new(pass), full.bytes_score() - empty.bytes_score());
+    let (balance, apart) =
+        (Balance { pass: *pass, mean: select_store::mean_fill(map) }, full.bytes_score() - empty.bytes_score());
     // Sums count a minimum for each region. Figures from nothing but that would describe bytes that do not exist.
     let by_count = is_nearly_empty(full);
     let differ = match by_count {
         true => differ_by_count(full, empty),
-        false => differ("bytes", full, empty, apart, tolerance.mean, config.balance_tolerance),
+        false => differ("bytes", full, empty, apart, balance.mean, config.balance_tolerance),
     };
-    if apart <= tolerance.allowed {
+    if apart <= config.balance_tolerance * balance.mean {
         return SchedulerProposal::nothing(differ);
     }
-    if sources(&stores, tolerance).all(|(_, targets)| targets.is_empty()) {
+    if !stores.iter().take(search::SOURCES_MAX).any(|from| stores.iter().any(|to| balance.is_fuller(from, to))) {
         return SchedulerProposal::nothing(format!(
             "{differ}, but sizes vary that much while leaders gather, and the fuller stores have no more replicas"
         ));
     }
-    let teams_bind = map.copysets().exist() && (!map.copysets().are_around_cover() || map.gathering.shapes_copysets);
-    // A move that does not cross the mean would be followed by a second copy, so it is no substitute for one that only has to wait.
-    let singly = |crosses_mean: bool| {
-        first_ready(sources(&stores, tolerance).flat_map(|(source, mut targets)| {
-            let crosses =
-                |target: &StoreView| target.bytes_score() < tolerance.mean && tolerance.mean < source.bytes_score();
-            targets.retain(|target| crosses(target) == crosses_mean);
-            let regions: Vec<&RegionView> = movable(pass, source).collect();
-            targets.into_iter().filter_map(move |target| plan(pass, &regions, source, target))
-        }))
-    };
-    let found = into_teams::plan(pass, &stores, tolerance).or_else(|| match teams_bind {
-        true => between_copysets::plan(pass, &stores, tolerance),
-        false => singly(true).or_else(|| singly(false)),
-    });
-    match found.or_else(|| temporary_obstacle(pass, &stores, tolerance).map(Err)) {
+    match balance.next_move(&stores) {
+        Some(Ok(_)) if pass.now_ms < map.joining_until_ms => {
+            SchedulerProposal::waits(format!("{differ}; waiting: a store has just joined, and others may follow"))
+        }
         Some(Ok(plan)) => SchedulerProposal::one(plan),
         Some(Err(why)) => SchedulerProposal::waits(format!("{differ}; waiting: {why}")),
         None if empty.replicas.is_empty() && (1..stores.len()).contains(&(map.regions().len() * config.replicas)) => {
@@ -86,146 +67,134 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
             ))
         }
         None if by_count && full.planned.replicas <= empty.planned.replicas + 1 => SchedulerProposal::nothing(differ),
-        None if teams_bind => {
-            SchedulerProposal::stays(format!("{differ}, and no move allowed by labels, space and teams helps"))
-        }
         None => SchedulerProposal::stays(format!(
             "{differ}, and no move can change that: {}",
-            why_no_move(pass, full, empty)
+            balance.why_no_move(full, empty)
         )),
     }
 }
 
-/// The fullest stores, each with the emptiest ones that hold clearly less. `stores`: from the fullest on.
-fn sources<'a>(
-    stores: &[&'a StoreView],
-    tolerance: BalanceTolerance,
-) -> impl Iterator<Item = (&'a StoreView, Vec<&'a StoreView>)> {
-    stores.iter().take(SOURCES_MAX).map(move |&source| {
-        let below = stores.iter().rev().filter(|target| tolerance.is_exceeded(source, target));
-        (source, below.take(TARGETS_MAX).copied().collect())
-    })
-}
-
-/// The move of the best of these regions from one store to another.
-fn plan<'a>(
-    pass: &SchedulerPass<'a>,
-    regions: &[&'a RegionView],
-    source: &StoreView,
-    target: &StoreView,
-) -> PlanCandidate {
-    let (map, mean) = (pass.map, select_store::mean_led(pass.map));
-    let lacks_leaders =
-        target.may_lead() && target.leader_score() < mean && load::new_stores_first(pass, target).is_none();
-    let passes_leader = lacks_leaders && source.leader_score() > mean && !map.gathering.is_on();
-    let leads = |region: &RegionView| region.leader_store() == source.id;
-    let fitting = regions.iter().copied().filter(|region| move_obstacle(pass, region, source, target).is_none());
-    let region = fitting.max_by_key(|region| {
-        let rank = |store| map.preference().rank(region.id(), store) as i64;
-        let is_cool = !load::owns(map, pass.config, region);
-        let misfit = |stores: Vec<StoreId>| map.copysets().cover_misfit(&stores);
-        let suits_cover = misfit(region.voter_stores()) - misfit(region.voters_after(source.id, target.id));
-        (is_cool, leads(region) == passes_leader, suits_cover, rank(source.id) - rank(target.id), region.reported.bytes)
-    })?;
-    if leads(region) && !passes_leader && pass.config.replicas > 1 && !source.replicas.is_disjoint(&map.index().moving)
-    {
-        return Some(Err(format!("{} keeps its leaders until its other moves have ended", source.title())));
-    }
-    let percent = (source.bytes_score() - target.bytes_score()) / select_store::mean_fill(map) * 100.0;
-    let why = match is_nearly_empty(source) {
-        true => differ_by_count(source, target),
-        false => format!("{} is {percent:.0} % fuller than {}", source.title(), target.title()),
-    };
-    Some(ReplicaMove::new(pass, region, region.voters_after(source.id, target.id))?.plan(pass, why))
-}
-
-/// The temporary reason, if there is one, why a region that would make the stores more even does not move now.
-fn temporary_obstacle(pass: &SchedulerPass, stores: &[&StoreView], tolerance: BalanceTolerance) -> Option<String> {
-    for (source, below) in sources(stores, tolerance) {
-        for region in pass.sample(&source.replicas).take(CHECKED_MAX) {
-            let held = pass.blocked_reason(region).or_else(|| region.unhealthy_reason(pass.map, pass.config.replicas));
-            for target in &below {
-                match (move_obstacle(pass, region, source, target), &held) {
-                    (None | Some(MoveObstacle::Unresponsive), Some(why)) => return Some(why.clone()),
-                    (Some(MoveObstacle::Unresponsive), None) => return Some(select_store::unresponsive_reason(target)),
-                    _ => {}
-                }
-            }
-        }
-    }
-    None
-}
-
-/// Why no region moves from the fullest store to the emptiest one.
-fn why_no_move(pass: &SchedulerPass, full: &StoreView, empty: &StoreView) -> String {
-    let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
-    for region in pass.sample(&full.replicas).take(CHECKED_MAX) {
-        let reason = match move_obstacle(pass, region, full, empty) {
-            Some(MoveObstacle::HasPeer) => format!("with a replica on {} already", empty.title()),
-            Some(MoveObstacle::Large) if region.reported.bytes < REGION_BYTES_MIN => {
-                "nearly empty and balanced by count".to_owned()
-            }
-            Some(MoveObstacle::Large) => "too large to reduce the difference".to_owned(),
-            Some(MoveObstacle::OnlyHistory) => "with only deleted keys, which a compaction will drop".to_owned(),
-            Some(MoveObstacle::Rejected(why)) => format!("without a target, as {why}"),
-            Some(MoveObstacle::Crowds) => "constrained by location labels".to_owned(),
-            Some(MoveObstacle::LeavesCover) => "needed there for gathering leaders".to_owned(),
-            Some(MoveObstacle::Unresponsive) | None => "that is hot and left to the hot scheduler".to_owned(),
-        };
-        *reasons.entry(reason).or_default() += 1;
-    }
-    let all: usize = reasons.values().sum();
-    let reasons: Vec<String> = reasons.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    format!("of {} examined on {}, {}", counted(all, "region", "regions"), full.title(), reasons.join(", "))
-}
-
-/// Why a region cannot move from one store to another, whatever state the region is in.
+/// Why a replica cannot move from one store to another, whatever state its region is in.
 enum MoveObstacle {
-    /// It already has a peer there.
+    /// The region already has a peer there.
     HasPeer,
     /// It is so large that the stores would be no more even afterwards.
     Large,
     /// It has no keys, so a move would copy only history.
     OnlyHistory,
+    /// The hot scheduler places it.
+    Hot,
     /// The store has missed heartbeats.
     Unresponsive,
     /// The store does not accept it. The text says why.
     Rejected(String),
     /// Its replicas would be closer together.
     Crowds,
-    /// Its leader could no longer gather, and the stores differ too little for that price.
-    LeavesCover,
 }
 
-fn move_obstacle(
-    pass: &SchedulerPass,
-    region: &RegionView,
-    source: &StoreView,
-    target: &StoreView,
-) -> Option<MoveObstacle> {
-    if region.has_only_history() {
-        return Some(MoveObstacle::OnlyHistory);
+struct Balance<'a> {
+    pass: SchedulerPass<'a>,
+    /// The [`StoreView::bytes_score`] that all stores would have if they were even.
+    mean: f64,
+}
+
+impl<'a> Balance<'a> {
+    /// `stores`: from the fullest on.
+    fn next_move(&self, stores: &[&'a StoreView]) -> PlanCandidate {
+        let (map, config) = (self.pass.map, self.pass.config);
+        let mut by_excess = stores.to_vec();
+        by_excess.sort_by(|a, b| (map.excess(b) / b.data_weight).total_cmp(&(map.excess(a) / a.data_weight)));
+        let above: Vec<&StoreView> = by_excess.iter().copied().filter(|store| map.excess(store) > 0.0).collect();
+        let below: Vec<&StoreView> = by_excess.iter().rev().copied().filter(|store| map.excess(store) < 0.0).collect();
+        // A move that overshoots may be followed by a second copy, so it is no substitute for one that only has to wait.
+        self.search(&above, &below, false).or_else(|| self.search(&above, &below, true)).or_else(|| {
+            // Half of the places go to the emptiest stores, which labels may keep as they are. The others take turns.
+            let mut targets: Vec<&StoreView> = stores.iter().rev().copied().collect();
+            if let Some(others) =
+                targets.get_mut(search::TARGETS_MAX / 2..).filter(|others| others.len() > search::TARGETS_MAX / 2)
+            {
+                others.rotate_left(self.pass.seed() as usize % others.len());
+            }
+            let found = self.search(stores, &targets, true)?;
+            let is_leaving = |id: StoreId| map.store(id).is_none_or(|store| !config.keeps(store, self.pass.now_ms));
+            let is_forced = |region: &&RegionView| {
+                let isolates = region.goal.as_ref().is_some_and(|goal| map.crowding(&goal.stores) < region.crowding);
+                isolates || region.stores().any(is_leaving) || region.voters().count() < config.replicas
+            };
+            let forced = map.index().moving.iter().filter_map(|id| map.region(*id)).find(is_forced);
+            Some(
+                forced.map_or(found, |region| {
+                    Err(format!("{} has to move first, which changes the balance", region.id()))
+                }),
+            )
+        })
     }
-    let bytes = region.weight_bytes() as f64;
-    if source.bytes_score() - target.bytes_score() < bytes / source.data_weight + bytes / target.data_weight {
-        return Some(MoveObstacle::Large);
+
+    /// Whether `from` is so much fuller than `to` that a replica should move.
+    ///
+    /// A region's size is measured on its leader's store, and jumps when that store flushes or compacts. With many leading stores these
+    /// errors cancel out, but with gathered leaders they would move regions back and forth. The number of replicas is exact. So a
+    /// difference that such errors can explain counts only if the fuller store also has more replicas.
+    fn is_fuller(&self, from: &StoreView, to: &StoreView) -> bool {
+        let replicas = |store: &StoreView, added: f64| (store.planned.replicas as f64 + added) / store.data_weight;
+        let may_be_error = self.pass.map.gathering.is_on() && replicas(from, -1.0) < replicas(to, 1.0);
+        let error = if may_be_error { ERROR_BYTES_MAX.min(self.mean / 2.0) } else { 0.0 };
+        from.bytes_score() - to.bytes_score() > self.pass.config.balance_tolerance * self.mean + error
     }
-    if region.reported.region.peer_on(target.id).is_some() {
-        return Some(MoveObstacle::HasPeer);
-    }
-    if crowds(pass, region, source.id, target.id) {
-        return Some(MoveObstacle::Crowds);
-    }
-    if leaves_cover(pass.map, region, &region.voters_after(source.id, target.id)) {
-        let halfway = (bytes / source.data_weight).midpoint(bytes / target.data_weight);
-        if source.bytes_score() - target.bytes_score() - halfway <= ImbalanceAllowance::new(pass).of(region) {
-            return Some(MoveObstacle::LeavesCover);
+
+    /// `voters`: the stores of the region before this move.
+    fn obstacle(
+        &self,
+        region: &RegionView,
+        voters: &[StoreId],
+        from: &StoreView,
+        to: &StoreView,
+    ) -> Option<MoveObstacle> {
+        let (map, config, bytes) = (self.pass.map, self.pass.config, region.weight_bytes() as f64);
+        if region.has_only_history() {
+            return Some(MoveObstacle::OnlyHistory);
         }
+        if from.bytes_score() - to.bytes_score() < bytes / from.data_weight + bytes / to.data_weight {
+            return Some(MoveObstacle::Large);
+        }
+        if voters.contains(&to.id) || region.reported.region.peer_on(to.id).is_some() {
+            return Some(MoveObstacle::HasPeer);
+        }
+        let staying: Vec<StoreId> = voters.iter().copied().filter(|store| *store != from.id).collect();
+        if map.crowding_added(&staying, to.id) > map.crowding_added(&staying, from.id) {
+            return Some(MoveObstacle::Crowds);
+        }
+        if map.balance.copies && load::owns(map, config, region) {
+            return Some(MoveObstacle::Hot);
+        }
+        if !to.is_fresh() {
+            return Some(MoveObstacle::Unresponsive);
+        }
+        select_store::accepts_for_balance(to, region.reported.bytes, config).err().map(MoveObstacle::Rejected)
     }
-    if !target.is_fresh() {
-        return Some(MoveObstacle::Unresponsive);
+
+    /// Why no region moves from the fullest store to the emptiest one.
+    fn why_no_move(&self, full: &StoreView, empty: &StoreView) -> String {
+        let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
+        for region in self.pass.sample(&full.replicas).take(search::EXAMINED_MAX) {
+            let reason = match self.obstacle(region, &region.voter_stores(), full, empty) {
+                Some(MoveObstacle::HasPeer) => format!("with a replica on {} already", empty.title()),
+                Some(MoveObstacle::Large) if region.reported.bytes < REGION_BYTES_MIN => {
+                    "nearly empty and balanced by count".to_owned()
+                }
+                Some(MoveObstacle::Large) => "too large to reduce the difference".to_owned(),
+                Some(MoveObstacle::OnlyHistory) => "with only deleted keys, which a compaction will drop".to_owned(),
+                Some(MoveObstacle::Rejected(why)) => format!("without a target, as {why}"),
+                Some(MoveObstacle::Crowds) => "constrained by location labels".to_owned(),
+                Some(MoveObstacle::Hot) => "that is hot and left to the hot scheduler".to_owned(),
+                Some(MoveObstacle::Unresponsive) | None => "whose size varies while leaders gather".to_owned(),
+            };
+            *reasons.entry(reason).or_default() += 1;
+        }
+        let all: usize = reasons.values().sum();
+        let reasons: Vec<String> = reasons.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+        format!("of {} examined on {}, {}", counted(all, "region", "regions"), full.title(), reasons.join(", "))
     }
-    select_store::accepts_for_balance(target, region.reported.bytes, pass.config).err().map(MoveObstacle::Rejected)
 }
 
 /// Whether a store's regions hold less than half of what they count for.
@@ -247,13 +216,6 @@ pub(crate) fn differ(what: &str, more: &StoreView, less: &StoreView, apart: f64,
     format!(
         "{more} and {less} differ by {percent:.1} % in {what}, {compared} than the {tolerance_percent:.0} % tolerance"
     )
-}
-
-/// Regions with a voter on `source` that may move.
-fn movable<'a>(pass: &SchedulerPass<'a>, source: &'a StoreView) -> impl Iterator<Item = &'a RegionView> {
-    let pass = *pass;
-    let regions = around(&source.replicas, pass.seed()).filter_map(move |id| pass.map.region(id));
-    regions.filter(move |region| is_movable(&pass, region) && !region.has_only_history()).take(CHECKED_MAX)
 }
 
 /// Whether a region is free, needs no repair, and is not placed by its work.

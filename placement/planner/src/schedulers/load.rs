@@ -19,7 +19,6 @@ use crate::map::{RegionMap, RegionView, ReportedLoad, StoreView, around};
 use crate::plan::OperatorPlan;
 use crate::scheduler::{CHECKED_MAX, PlanCandidate, SchedulerKind, SchedulerPass, SchedulerProposal};
 use crate::schedulers::balance_replicas::{crowds, differ};
-use crate::schedulers::copysets;
 use crate::{PlannerConfig, select_store};
 
 mod cost;
@@ -36,15 +35,6 @@ const STORES_MAX: usize = 16;
 const SHARE_MIN: f64 = 1.0 / 64.0;
 /// Relief waits for only one part in this many of `load_settle_ms`: a high load is known soon, and a rough figure will do.
 const RELIEF_PARTS: u64 = 8;
-
-/// An estimate of the moves that have not started yet.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RemainingMoves {
-    /// Transfers of leaders and moves of replicas.
-    pub moves: u64,
-    /// The bytes that they copy.
-    pub bytes: u64,
-}
 
 /// Whether a region is placed by its work, so that `balance-leaders` leaves it alone. That is so if its load reaches the configured minimum
 /// and a multiple of the average. While load is spread, a noticeable part of a store's work is enough.
@@ -85,11 +75,12 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
         (Some(Ok(plan)), _) => SchedulerProposal::one(plan),
         (Some(Err(why)), gathers) => SchedulerProposal::waits(format!("{}; waiting: {why}", gathers.unwrap_or(differ))),
         (None, Some(why)) => SchedulerProposal::nothing(why),
+        (None, None) if !by_work && pass.map.gathering.is_interrupted(pass.now_ms) => SchedulerProposal::waits(differ),
         (None, None) if apart <= cost.tolerated() => SchedulerProposal::nothing(differ),
         (None, None) if by_work => why_work_stays(pass, most, &differ),
         (None, None) if stores.iter().any(|to| cost.evens_leaders(most, to)) => SchedulerProposal::stays(format!(
             "{differ}, and no transfer helps: every region led by {} either has no eligible replica on a store with significantly fewer \
-             leaders, or is left to the hot scheduler",
+             leaders, was placed by an administrator, or is left to the hot scheduler",
             most.title()
         )),
         (None, None) => {
@@ -111,27 +102,6 @@ fn why_work_stays(pass: &SchedulerPass, most: &StoreView, differ: &str) -> Sched
         _ => format!("{differ}, and no split or move of a hot region helps; {usage}"),
     };
     SchedulerProposal { stays: pass.map.balance.spreads(), ..SchedulerProposal::nothing(why) }
-}
-
-/// What a scheduler will still move: the part of each store's regions that is above its share.
-pub(crate) fn left(pass: &SchedulerPass) -> RemainingMoves {
-    if !propose(pass).has_work() {
-        return RemainingMoves::default();
-    }
-    let (map, cost) = (pass.map, LoadCostModel::new(pass));
-    let (mut moves, mut bytes) = (0.0, 0.0);
-    for store in cost.stores() {
-        let excess = (1.0 - cost.mean / cost.level(store)).max(0.0);
-        if pass.kind == SchedulerKind::Hot {
-            let regions = owned_on(pass, store);
-            moves += excess * regions.len() as f64;
-            bytes += excess * regions.iter().map(|region| region.reported.bytes).sum::<u64>() as f64;
-        } else {
-            let leaving = if map.gathering.is_on() { f64::from(!cost.gathers_on(store)) } else { excess };
-            moves += leaving * store.planned.leaders as f64;
-        }
-    }
-    RemainingMoves { moves: (moves.ceil() as u64).max(1), bytes: if map.balance.copies { bytes as u64 } else { 0 } }
 }
 
 /// Some of the regions with a replica on `store` that are placed by their work.
@@ -167,8 +137,7 @@ impl<'a> LoadMoveSearch<'a> {
     fn run(&mut self, stores: &[&'a StoreView]) -> PlanCandidate {
         let pass = self.pass;
         let lowest: Vec<StoreId> = stores.iter().rev().take(STORES_MAX).map(|store| store.id).collect();
-        let mut sources: Vec<&StoreView> =
-            stores.iter().copied().filter(|store| !self.cost.gathers_on(store)).collect();
+        let mut sources: Vec<&StoreView> = stores.to_vec();
         if pass.map.gathering.is_on() && sources.len() > STORES_MAX {
             // A leader that should gather may be on a store at any level.
             let first = pass.seed() as usize % sources.len();
@@ -177,8 +146,8 @@ impl<'a> LoadMoveSearch<'a> {
         for from in sources.into_iter().take(STORES_MAX) {
             if pass.kind == SchedulerKind::Hot {
                 for region in owned_on(&pass, from) {
-                    let partners = copysets::successors(&pass, region, from.id);
-                    self.relieve(region, from, region.stores().chain(partners).chain(lowest.iter().copied()));
+                    let partners = from.partners.keys().copied().take(STORES_MAX).filter(|id| !lowest.contains(id));
+                    self.relieve(region, from, region.stores().chain(lowest.iter().copied()).chain(partners));
                 }
             } else if self.best.is_none() && stores.iter().any(|to| self.cost.may_transfer(from, to)) {
                 for region in pass.sample(&from.leaders) {
@@ -294,7 +263,8 @@ pub(crate) fn new_stores_first(pass: &SchedulerPass, to: &StoreView) -> Option<S
     if pass.map.gathering.is_on() || pass.map.gathering.is_releasing(pass.now_ms) {
         return None;
     }
-    pass.map.stores().find(|store| store.planned.replicas < store.held.replicas)?;
+    let will_move = pass.now_ms <= pass.map.joining_until_ms;
+    pass.map.stores().find(|store| will_move || store.planned.replicas < store.held.replicas)?;
     let is_new = |store: &&StoreView| store.leaders.is_empty() && 2 * store.replicas.len() < to.replicas.len();
     pass.map.leading().find(is_new).map(|new| format!("replicas are moving, and {} gets leaders first", new.title()))
 }

@@ -102,7 +102,7 @@ fn relieve(pass: &SchedulerPass, source: &StoreView) -> SchedulerProposal {
     let moves = regions.iter().flat_map(|&region| {
         let mut taking: Vec<&StoreView> = targets.taking(region, region.reported.bytes).collect();
         taking.sort_by_cached_key(|to| {
-            (is_last_resort(to, pass.config), !pass.map.copysets().keeps(region, source.id, to.id))
+            (is_last_resort(to, pass.config), pass.map.new_pairs(&region.voters_after(source.id, to.id)))
         });
         let plans = taking
             .into_iter()

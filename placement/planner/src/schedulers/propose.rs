@@ -4,7 +4,7 @@ use crate::PlannerConfig;
 use crate::map::RegionMap;
 use crate::scheduler::{SchedulerKind, SchedulerPass, SchedulerProposal};
 use crate::schedulers::{
-    balance_replicas, copysets, drain, evict_leaders, labels, load, low_space, merge, repair, scatter, split,
+    balance_replicas, drain, evict_leaders, labels, load, low_space, merge, repair, scatter, split,
 };
 
 impl SchedulerKind {
@@ -26,7 +26,7 @@ impl SchedulerKind {
             Self::Hot | Self::Leaders => load::propose(&pass),
             Self::Replicas => balance_replicas::propose(&pass),
             Self::Merge | Self::MergeEmpty => merge::propose(&pass),
-            Self::Teams => copysets::propose(&pass),
+            Self::Teams => SchedulerProposal::nothing(map.describe_partners()),
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Scatter: an administrator wants some regions, for example those with one prefix, spread over all stores at once.
 //!
 //! A request is planned region by region. Each region goes to the stores that have the fewest peers and leaders of the group's other
-//! regions, but labels and teams come first. So a group that is already even stays where it is.
+//! regions, but labels come first. So a group that is already even stays where it is.
 //!
 //! The first regions are planned when the request is made, the others in later rounds. Each becomes one operator, and
 //! its goal is removed when that has started. A round checks only a part of the goals, and the next round the next part. So its duration
 //! does not grow with the request, which matters because heartbeats wait meanwhile. If the number of replicas changes, all goals are
 //! planned again.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::text::counted;
@@ -110,7 +110,6 @@ impl ScatterCounts {
     /// last.
     fn goal(&mut self, map: &RegionMap, config: &PlannerConfig, region: &RegionView) -> TargetPlacement {
         self.count(region, -1);
-        let ranks: BTreeMap<StoreId, usize> = map.preference().order(region.id()).zip(0..).collect();
         let mut chosen: Vec<StoreId> = Vec::new();
         while chosen.len() < self.replicas {
             let share =
@@ -120,12 +119,9 @@ impl ScatterCounts {
                 let moves = region.reported.region.peer_on(store.id).is_none();
                 let bytes = self.copied.get(&store.id).copied().unwrap_or(0) + region.reported.bytes;
                 let lacks_room = moves && !store.has_space(bytes, config.space_reserve);
-                let rank = ranks.get(&store.id).copied();
-                let strangers = map.copysets().count_non_partners(&chosen, store.id);
-                // The teams of a small cluster only serve gathered leaders, and scattered leaders do not gather.
-                let binding = if map.copysets().are_around_cover() { 0 } else { strangers };
-                let place = (map.crowding_added(&chosen, store.id), binding);
-                (lacks_room, place, share(&store.id, store.data_weight), moves, strangers, rank)
+                let crowding = map.crowding_added(&chosen, store.id);
+                let new_pairs = map.new_pairs(&[&chosen[..], &[store.id]].concat());
+                (lacks_room, crowding, share(&store.id, store.data_weight), moves, new_pairs, store.planned.bytes)
             });
             chosen.push(best.expect("there are enough stores").id);
         }
@@ -266,6 +262,8 @@ pub(crate) fn propose(pass: &SchedulerPass) -> SchedulerProposal {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use braid_proto::id::PeerId;
     use braid_proto::pb::{Peer, Region, RegionEpoch};
 

@@ -148,7 +148,6 @@ fn unlabelled(stores: u64) -> Sim {
 
 #[test]
 fn a_label_moves_nothing_while_stores_are_being_labelled() {
-    // The larger cluster has teams.
     for stores in [6, 15] {
         let mut sim = unlabelled(stores);
         let copies = sim.counts.copies;

@@ -57,9 +57,17 @@ impl Cluster {
         Self { sim, offered: 0.0, only_reads: false, busy_every: 1, distort: |_, _| {}, served: 1.0 }
     }
 
+    /// Stores without labels, which have grown from three in one step.
+    fn grown(seed: u64, stores: u64, regions: usize) -> Self {
+        let mut cluster = Self::new(seed, 3, None, regions);
+        cluster.sim.add_stores(4..=stores);
+        cluster.sim.run_to_rest(2_000);
+        cluster
+    }
+
     /// Six stores without labels whose leaders have gathered on the first two.
     fn gathered(seed: u64) -> Self {
-        let mut cluster = Self::new(seed, 6, None, 48);
+        let mut cluster = Self::grown(seed, 6, 48);
         cluster.run(MODERATE, 90);
         assert_eq!(cluster.leading(), [1, 2]);
         cluster
@@ -148,10 +156,9 @@ impl Cluster {
 }
 
 #[test]
-fn with_three_zones_leaders_gather_in_one_even_if_no_data_may_move() {
+fn with_three_zones_leaders_gather_in_one() {
     for (stores, regions, zone) in [(6, 48, vec![1, 4]), (12, 480, vec![1, 4, 7, 10])] {
         let mut cluster = Cluster::new(1, stores, Some(3), regions);
-        cluster.sim.planner.pause(SchedulerKind::Teams);
         let copies = cluster.sim.counts.copies;
         cluster.run(MODERATE, 40);
         assert_eq!((cluster.leading(), cluster.sim.counts.copies), (zone, copies));
@@ -160,29 +167,66 @@ fn with_three_zones_leaders_gather_in_one_even_if_no_data_may_move() {
 }
 
 #[test]
-fn each_leading_store_gets_fixed_followers_but_only_under_load() {
-    for (stores, zones, regions) in [(6, None, 48), (6, Some(3), 48), (9, Some(3), 90), (12, None, 480)] {
-        let mut cluster = Cluster::new(1, stores, zones, regions);
-        cluster.assert_nothing_moves(LIGHT, 60);
-        assert!(!cluster.sim.planner.map().copysets().strays().is_empty());
+fn leaders_gather_evenly_where_the_cover_has_a_replica_and_no_replica_moves() {
+    for (stores, zones) in
+        [(4, None), (5, None), (6, None), (7, None), (9, Some(3)), (10, Some(5)), (12, None), (18, None)]
+    {
+        let mut cluster = Cluster::new(1, stores, zones, 10 * stores as usize);
         let copies = cluster.sim.counts.copies;
-        cluster.run(MODERATE, 60);
-        let elsewhere = cluster.sim.planner.map().stores().filter(|store| !store.leaders.is_empty());
-        let elsewhere = elsewhere.filter(|store| !cluster.sim.planner.map().copysets().cover().contains(&store.id));
-        let elsewhere: usize = elsewhere.map(|store| store.leaders.len()).sum();
-        assert!(elsewhere <= regions / 20, "{stores} stores: {elsewhere} leaders have not gathered");
-        cluster.run(MODERATE, regions as u64 / 3);
-        let map = cluster.sim.planner.map();
-        assert_eq!((map.copysets().strays().len(), cluster.leading().len()), (0, stores as usize / 3));
-        // A random layout on twelve stores needs 1.47 copies for each region, and the balance a few more.
-        assert!(cluster.sim.counts.copies - copies <= 8 * regions / 5, "{stores} stores: {:?}", cluster.sim.counts);
-        cluster.assert_data_balanced();
+        cluster.run(MODERATE, 90);
         cluster.assert_nothing_moves(MODERATE, 30);
+        assert_eq!(cluster.sim.counts.copies, copies, "{stores} stores");
+        let map = cluster.sim.planner.map();
+        let led = |id: StoreId| map.store(id).unwrap().leaders.len();
+        for region in map.regions() {
+            for other in region.stores().filter(|id| map.cover().contains(id)) {
+                let leader = region.leader_store();
+                assert!(
+                    map.cover().contains(&leader) && led(leader) <= led(other) + 1,
+                    "{stores} stores: {}",
+                    region.id()
+                );
+            }
+        }
     }
 }
 
 #[test]
-fn two_stores_of_one_team_are_balanced_without_load() {
+fn leaders_that_had_gathered_on_one_store_are_shared_with_the_rest_of_the_cover() {
+    let mut cluster = Cluster::new(1, 3, None, 36);
+    cluster.run(MODERATE, 30);
+    cluster.sim.add_stores(4..=4);
+    cluster.run(MODERATE, 120);
+    assert_eq!(Vec::from_iter(cluster.sim.planner.map().stores().map(|store| store.leaders.len())), [18, 18, 0, 0]);
+}
+
+#[test]
+fn leaders_are_released_from_a_busy_machine_only_if_another_is_clearly_less_busy() {
+    let mut cluster = Cluster::gathered(1);
+    cluster.distort = |_, pace| pace.machine_percent = 90;
+    cluster.assert_nothing_moves(MODERATE, 30);
+    cluster.distort = |led, pace| pace.machine_percent = if led > 16 { 70 } else { 30 };
+    cluster.run(MODERATE, 20);
+    cluster.assert_leaders_balanced();
+}
+
+#[test]
+fn an_administrators_transfer_stays_in_an_idle_cluster_until_a_store_joins() {
+    let mut cluster = Cluster::new(1, 5, None, 5);
+    let map = cluster.sim.planner.map();
+    let region = map.region(RegionId(1)).unwrap();
+    let to = region.stores().find(|id| *id != region.leader_store()).unwrap();
+    let (_, order) = cluster.sim.planner.start(OperatorPlan::transfer(region, to), cluster.sim.now_ms).unwrap();
+    cluster.sim.at(10, order.unwrap());
+    cluster.sim.run_to_rest(200);
+    assert_eq!(cluster.sim.planner.map().region(RegionId(1)).unwrap().leader_store(), to);
+    cluster.sim.add_stores(6..=6);
+    cluster.sim.tick();
+    assert!(cluster.sim.planner.map().chosen_leaders.is_empty());
+}
+
+#[test]
+fn two_stores_that_share_their_regions_are_balanced_without_load() {
     let mut sim = Sim::new(PlannerConfig::default(), 1);
     sim.add_stores(1..=6);
     sim.add_regions(24, |_, number| {
@@ -196,59 +240,22 @@ fn two_stores_of_one_team_are_balanced_without_load() {
     });
     sim.run_to_rest(2_000);
     let map = sim.planner.map();
-    assert!(map.copysets().are_around_cover());
     assert_eq!(map.stores().map(|store| store.replicas.len()).collect::<Vec<_>>(), [12; 6]);
-}
-
-#[test]
-fn without_zones_replicas_move_until_a_third_of_the_stores_can_lead_and_data_stays_balanced() {
-    // These stores do not divide into teams.
-    for (seed, stores, regions, seconds) in
-        [(1, 4, 24, 30), (2, 5, 48, 60), (3, 8, 48, 60), (4, 7, 70, 90), (5, 11, 480, 300)]
-    {
-        let mut cluster = Cluster::new(seed, stores, None, regions);
-        let copies = cluster.sim.counts.copies;
-        cluster.run(MODERATE, seconds);
-        assert_eq!(cluster.leading(), Vec::from_iter(1..=stores.div_ceil(3)), "{stores} stores");
-        cluster.run(MODERATE, 30);
-        cluster.assert_data_balanced();
-        cluster.assert_nothing_moves(MODERATE, 30);
-        assert!(cluster.sim.counts.copies - copies <= 2 * regions / 3, "{stores} stores: {:?}", cluster.sim.counts);
-    }
-}
-
-#[test]
-fn moves_onto_the_cover_keep_to_zones_and_teams() {
-    for (stores, zones) in [(10, Some(5)), (18, None)] {
-        let mut cluster = Cluster::new(1, stores, zones, 10 * stores as usize);
-        cluster.run(MODERATE, 240);
-        cluster.assert_nothing_moves(MODERATE, 30);
-        let map = cluster.sim.planner.map();
-        let gathered: usize = map.copysets().cover().iter().map(|id| map.store(*id).unwrap().leaders.len()).sum();
-        assert!(10 * gathered >= 9 * map.regions().len(), "{stores} stores: {gathered}");
-        assert_eq!((map.index().by_crowding.len(), map.copysets().strays().len()), (1, 0));
-    }
 }
 
 #[test]
 fn stores_that_join_leave_nearly_every_region_a_replica_on_the_cover() {
     for (stores, regions) in [(6, 48), (7, 70), (9, 90), (11, 480), (12, 480)] {
-        let mut cluster = Cluster::new(1, 3, None, regions);
-        cluster.sim.add_stores(4..=stores);
-        cluster.sim.run_to_rest(2_000);
-        let (map, copies) = (cluster.sim.planner.map(), cluster.sim.counts.copies);
-        let uncovered = map.regions().filter(|region| map.copysets().count_in_cover(&region.voter_stores()) == 0);
+        let cluster = Cluster::grown(1, stores, regions);
+        let map = cluster.sim.planner.map();
+        let uncovered = map.regions().filter(|region| region.stores().all(|id| !map.cover().contains(&id)));
         // A random layout has 20 to 25 % of such regions.
         assert!(uncovered.count() <= regions / 20, "{stores} stores");
-        cluster.run(MODERATE, 50);
-        assert_eq!(cluster.leading(), Vec::from_iter(1..=stores.div_ceil(3)));
-        // A random layout needs a copy for every second region, and with teams three times as many.
-        assert!(cluster.sim.counts.copies - copies <= regions / 10, "{stores} stores: {:?}", cluster.sim.counts);
     }
 }
 
 #[test]
-fn growing_towards_teams_copies_only_what_the_new_stores_keep() {
+fn growing_copies_only_what_the_new_stores_keep() {
     for (old, stores, zones) in
         [(3, 6, None), (3, 6, Some(3)), (4, 6, None), (5, 6, None), (6, 9, Some(3)), (3, 12, None)]
     {
@@ -258,13 +265,11 @@ fn growing_towards_teams_copies_only_what_the_new_stores_keep() {
         cluster.sim.run_to_rest(2_000);
         cluster.assert_data_balanced();
         let map = cluster.sim.planner.map();
-        // A team leads all its regions, so the tolerances for data and for leaders add up.
+        // Three partners lead all their regions, so the tolerances for data and for leaders add up.
         let led: Vec<usize> = map.stores().map(|store| store.leaders.len()).collect();
         assert!(led.iter().all(|count| count.abs_diff(240 / led.len()) <= 2), "from {old} to {stores} stores: {led:?}");
         let kept: usize = map.stores().filter(|store| store.id.0 > old).map(|store| store.replicas.len()).sum();
         assert_eq!(cluster.sim.counts.copies - copies, kept, "from {old} to {stores} stores");
-        let strays = map.copysets().strays().len();
-        assert!(old > 3 || strays <= 240 / 20, "from {old} to {stores} stores: {strays} regions are outside teams");
     }
 }
 
@@ -288,9 +293,19 @@ fn all_stores_send_replicas_while_stores_join_or_leave_and_leaders_gather_again_
 
     cluster.sim.add_stores(4..=6);
     assert!(senders(&mut cluster, 30) >= 3);
-    let status = cluster.sim.status(SchedulerKind::Leaders);
-    assert!(status.contains("leaders do not gather while stores join or leave"), "{status}");
-    cluster.run(MODERATE / 2.0, 400);
+    let is_explained = |_| {
+        cluster.run(MODERATE / 2.0, 1);
+        cluster.sim.status(SchedulerKind::Leaders).contains("leaders do not gather while stores join or leave")
+    };
+    assert!((0..30).any(is_explained));
+    let is_pending = |sim: &Sim| sim.planner.propose(SchedulerKind::Leaders, sim.now_ms).has_work();
+    for _ in 0..400 {
+        cluster.run(MODERATE / 2.0, 1);
+        assert!(
+            cluster.sim.planner.gathering().is_some() || is_pending(&cluster.sim),
+            "`rebalance` would end too early"
+        );
+    }
     assert_eq!(cluster.leading(), [1, 2]);
     cluster.assert_data_balanced();
     cluster.assert_nothing_moves(MODERATE / 2.0, 60);
@@ -339,7 +354,7 @@ fn leaders_are_balanced_ten_minutes_after_the_load_or_as_soon_as_a_store_joins()
 #[test]
 fn at_a_third_of_the_capacity_leaders_are_spread_whether_the_load_has_risen_or_fallen() {
     for only_reads in [false, true] {
-        let mut cluster = Cluster { only_reads, ..Cluster::new(1, 6, None, 48) };
+        let mut cluster = Cluster { only_reads, ..Cluster::grown(1, 6, 48) };
         cluster.assert_nothing_moves(1.0 / 3.0, 120);
         cluster.run(MODERATE, 90);
         assert_eq!(cluster.leading(), [1, 2]);
@@ -438,7 +453,7 @@ fn sizes_that_swing_with_the_flushes_of_each_leading_store_move_nothing() {
         }
     };
     for stores in [5, 6] {
-        let mut cluster = Cluster::new(1, stores, None, 48);
+        let mut cluster = Cluster::grown(1, stores, 48);
         cluster.run(MODERATE, 120);
         let before = cluster.sim.counts;
         for flushing in [1, 2, 1, 2] {
@@ -550,5 +565,5 @@ fn the_planner_says_where_leaders_are_gathered_and_why() {
                 20 % utilised (setting gather-ops)";
     assert_eq!(cluster.sim.planner.gathering().as_deref(), Some(text));
     assert_eq!(cluster.sim.status(SchedulerKind::Leaders), text);
-    assert_eq!(cluster.sim.planner.load_left(cluster.sim.now_ms).moves, 0);
+    assert_eq!(cluster.sim.planner.project(cluster.sim.now_ms).forecast().operators, 0);
 }

@@ -2,74 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::StoreId;
 
-use super::sim::{config, labels};
+use super::sim::config;
 use super::*;
-use crate::{RegionMap, ReportedLoad, StoreView};
-
-const REGIONS: u64 = 10_000;
-
-/// The stores that a region's replicas prefer, spread by labels as far as possible: always the first store on the ring of those that least
-/// crowd the stores chosen so far. Only stores in service are considered.
-pub fn preferred(map: &RegionMap, region: RegionId, replicas: usize) -> Vec<StoreId> {
-    let order: Vec<StoreId> =
-        map.preference().order(region).filter(|id| map.store(*id).is_some_and(StoreView::is_in_service)).collect();
-    let mut chosen: Vec<StoreId> = Vec::with_capacity(replicas);
-    while chosen.len() < replicas.min(order.len()) {
-        let left = order.iter().filter(|id| !chosen.contains(id));
-        // `min_by_key` returns the first of equal stores, so the ring decides.
-        let best = left.min_by_key(|id| map.crowding_added(&chosen, **id));
-        chosen.extend(best);
-    }
-    chosen
-}
-
-fn placed(stores: u64, zones: u64) -> Vec<Vec<StoreId>> {
-    let mut map = RegionMap::new(vec!["zone".to_owned()]);
-    for id in 1..=stores {
-        let zone = if zones == 0 { BTreeMap::new() } else { labels(&[("zone", format!("z{}", id % zones))]) };
-        map.put_store(StoreId(id), zone, 1.0);
-    }
-    map.weigh();
-    (1..=REGIONS).map(|region| preferred(&map, RegionId(region), 3)).collect()
-}
-
-fn moved(from: u64, to: u64, zones: u64) -> (f64, f64) {
-    let (before, after) = (placed(from, zones), placed(to, zones));
-    let gone = |(before, after): (&Vec<StoreId>, &Vec<StoreId>)| {
-        before.iter().filter(|store| !after.contains(store)).count() as u64
-    };
-    let moved: u64 = before.iter().zip(&after).map(gone).sum();
-    let newest = after.iter().flatten().filter(|store| store.0 == to).count() as f64;
-    (moved as f64 / (REGIONS * 3) as f64, newest / (REGIONS * 3) as f64)
-}
-
-#[test]
-fn schedule_prefers_other_stores_for_few_replicas_when_one_is_added() {
-    for (from, to, zones) in [(3, 4, 0), (10, 11, 0), (9, 10, 3)] {
-        let (moved, newest) = moved(from, to, zones);
-        let least = 1.0 / to as f64;
-        println!(
-            "ring, {from} -> {to} stores, {zones} zones: {:.2} % of replicas move, the new store gets {:.2} %, an even share is {:.2} %",
-            moved * 100.0,
-            newest * 100.0,
-            least * 100.0
-        );
-        // Between old stores, only what labels and second choices require may move.
-        assert!(moved <= newest * 1.25 + 0.01, "{moved} moved, {newest} of it to the new store");
-        assert!(moved < least * 1.5, "{moved} of all moved");
-    }
-}
+use crate::ReportedLoad;
 
 #[test]
 fn schedule_moves_close_to_the_least_possible_when_a_store_is_added() {
     for (from, regions) in [(3, 600), (10, 600)] {
         let mut sim = Sim::new(config(), 21);
         sim.add_stores(1..=from);
-        sim.add_regions(regions, |sim, at| {
-            let chosen = preferred(sim.planner.map(), RegionId(at as u64 + 1), 3);
-            (chosen.iter().map(|store| store.0).collect(), 16 << 20, ReportedLoad::default())
+        sim.add_regions(regions, |_, at| {
+            ((0..3).map(|replica| (at as u64 + replica) % from + 1).collect(), 16 << 20, ReportedLoad::default())
         });
         sim.run_to_rest(1_000);
         sim.counts = super::sim::Counts::default();

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use braid_proto::id::{PeerId, RegionId, StoreId};
 
-use super::growth::preferred;
 use super::sim::{Faults, config, labels};
 use super::*;
 use crate::replaced_stores::ReplacedStores;
@@ -15,9 +14,9 @@ fn even(stores: u64, regions: usize, seed: u64) -> Sim {
     for id in 1..=stores {
         sim.add_store(id, labels(&[("zone", format!("z{}", id % 3))]), 1.0);
     }
-    sim.add_regions(regions, |sim, at| {
-        let chosen = preferred(sim.planner.map(), RegionId(at as u64 + 1), 3);
-        (chosen.iter().map(|store| store.0).collect(), 16 << 20, ReportedLoad::default())
+    sim.add_regions(regions, |sim, _| {
+        let zones = (0..3).map(|zone| Vec::from_iter((1..=stores).filter(|id| id % 3 == zone)));
+        (zones.map(|zone| sim.dice.choose(&zone)).collect(), 16 << 20, ReportedLoad::default())
     });
     sim.run_to_rest(500);
     sim.counts = super::sim::Counts::default();

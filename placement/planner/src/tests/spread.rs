@@ -72,7 +72,6 @@ impl Model {
         let (planner, now_ms) = (&self.sim.planner, self.sim.now_ms);
         let wants =
             [SchedulerKind::Hot, SchedulerKind::Leaders].iter().any(|kind| planner.propose(*kind, now_ms).has_work());
-        assert_eq!(planner.load_left(now_ms).moves > 0, wants);
         !wants && planner.operators().active().len() == 0
     }
 
@@ -188,8 +187,8 @@ fn new_stores_relieve_first_and_no_move_is_undone() {
             assert_eq!((model.led(2), model.led(3)), (0, 0));
         }
         assert!(model.sim.counts.copies <= 2, "{:?}", model.sim.counts);
-        let left = model.sim.planner.load_left(model.sim.now_ms);
-        assert!(left.moves >= 2 && (BYTES / 4..=2 * BYTES).contains(&left.bytes), "{left:?}");
+        let left = model.sim.planner.project(model.sim.now_ms).forecast();
+        assert!(left.operators >= 2 && (BYTES / 4..=2 * BYTES).contains(&left.total().bytes), "{left:?}");
         model.settle(180);
         let (counts, copied) = (model.sim.counts, model.sim.planner.operators().stats().copied_bytes);
         // An even balance of bytes would copy as much.

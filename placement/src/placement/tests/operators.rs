@@ -2,7 +2,8 @@
 
 use braid_control::pb::admin_server::Admin as _;
 use braid_control::pb::{
-    AdminSplitRequest, AdminSplitResponse, AdminTransferLeaderRequest, RegionListRequest, RegionState, StoreListRequest,
+    AdminSplitRequest, AdminSplitResponse, AdminTransferLeaderRequest, OperatorListRequest, RegionListRequest,
+    RegionState, StoreListRequest,
 };
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::refusal::Reason;
@@ -138,6 +139,42 @@ async fn leadership_goes_to_a_store_with_a_voter_and_nowhere_else() {
     assert!(elsewhere.contains("holds no peer of"), "{elsewhere}");
     let region = transfer(&admin, 5_000, ids[0]).await;
     assert!(region.contains("no region r5000"), "{region}");
+    group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_ends_with_its_caller_and_is_refused_without_a_quorum() {
+    let (mut group, admin, ids) = running().await;
+    let known = regions(&admin).await[0].clone();
+    let (id, to) = (region(&known).id, ids.into_iter().find(|store| *store != known.leader_store).expect("three"));
+    group.stores.hang(known.leader_store);
+    tokio::time::timeout(Duration::from_secs(1), transfer(&admin, id, to)).await.expect_err("the leader hangs");
+    let listed = admin.operator_list(Request::new(OperatorListRequest { ended: true, ..Default::default() }));
+    let operators = listed.await.expect("answered").into_inner().operators;
+    let states = operators.iter().filter(|operator| operator.by == "admin").map(|operator| operator.state.as_str());
+    assert_eq!(Vec::from_iter(states), ["cancelled"]);
+
+    let has_no_quorum = async || {
+        report(&group, &[to]).await;
+        let stores = admin.store_list(Request::new(StoreListRequest {})).await.expect("answered").into_inner().stores;
+        (stores.iter().filter(|store| store.state == "up").count() == 1).then_some(())
+    };
+    eventually("two stores are unresponsive", has_no_quorum).await;
+    let refused = transfer(&admin, id, to).await;
+    assert!(refused.contains("has no quorum: 1 of its 3 voters respond"), "{refused}");
+    group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_to_a_full_store_is_refused() {
+    let (mut group, admin, ids) = running().await;
+    let known = regions(&admin).await[0].clone();
+    let to = ids.into_iter().find(|store| *store != known.leader_store).expect("three stores");
+    let mut beat = group.stores.full_beat(to);
+    beat.stats.get_or_insert_default().refuses_leaders = true;
+    group.leader().await.beat(beat).await;
+    let refused = transfer(&admin, region(&known).id, to).await;
+    assert!(refused.ends_with("is full, so the leader would move back immediately"), "{refused}");
     group.stop_all().await;
 }
 

@@ -391,6 +391,29 @@ async fn balance_waits_for_the_first_heartbeat_of_a_new_store() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_dry_run_says_what_further_stores_will_receive() {
+    use braid_control::pb::dry_run_request::Order;
+    use braid_control::pb::{AddStores, DryRunRequest};
+
+    let mut world = World::start(1, 3, lively).await;
+    world.until_balanced().await;
+    let add = async |world: &World, count| {
+        let request = Request::new(DryRunRequest { order: Some(Order::AddStores(AddStores { count })) });
+        world.admin().await.dry_run(request).await.expect("answered").into_inner()
+    };
+    assert_eq!(add(&world, 0).await.effect, "No replica will be copied.");
+    assert_eq!(add(&world, 101).await.failed, "a dry run adds at most 100 stores, not 101");
+    let planned = add(&world, 1).await;
+    assert!(planned.room.is_some() && planned.copies.iter().all(|copies| copies.to == "new-1"), "{planned:?}");
+    let replicas: u64 = planned.copies.iter().map(|copies| copies.replicas).sum();
+    assert!(planned.effect.starts_with(&format!("{replicas} replicas (")), "{planned:?}");
+    let new = world.join("n4").await;
+    world.until_balanced().await;
+    assert_eq!(world.group.stores.held(new) as u64, replicas);
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn heartbeats_bring_thin_load_and_return_the_move_rate() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;

@@ -3,32 +3,75 @@
 use std::collections::BTreeSet;
 
 use braid_control::pb::BalanceResponse;
+use braid_planner::forecast::{Forecast, Projection};
 use braid_planner::map::REGION_BYTES_MIN;
-use braid_planner::schedulers::low_space;
-use braid_planner::{Operator, PlanOrigin, Planner, SchedulerKind, StoreAvailability, StoreView};
+use braid_planner::{Operator, PlanOrigin, SchedulerKind, StoreAvailability};
+use braid_proto::id::Term;
+use braid_world::world;
 
-use super::texts;
+use super::{AdminFailure, texts, tolerance};
+use crate::context::PlacementContext;
 use crate::dispatch::OperatorDispatcher;
 use crate::liveness::DISCONNECTED;
+use crate::membership::growth::{self, GrowthObstacle};
 
 /// How many operators in progress are listed; the others are counted.
 const NAMED_MAX: usize = 5;
 
+/// A forecast is reused for about twenty times as long as it takes, so that following a long rebalance costs little CPU.
+const REUSE_MS_PER_MOVE: u64 = 10;
+const REGIONS_PER_REUSE_MS: u64 = 20;
+
 /// Schedulers that find out only as they go how much they will copy. While one of them is at work, no time is known.
-const OPEN_ENDED: [SchedulerKind; 6] = [
-    SchedulerKind::Hot,
-    SchedulerKind::Labels,
-    SchedulerKind::Scatter,
-    SchedulerKind::Merge,
-    SchedulerKind::MergeEmpty,
-    SchedulerKind::Teams,
-];
+const OPEN_ENDED: [SchedulerKind; 3] = [SchedulerKind::Hot, SchedulerKind::Merge, SchedulerKind::MergeEmpty];
 
-/// How much a store has of something, and its weight for that.
-type Amount = fn(&StoreView) -> (u64, f64);
+/// What is still to be done.
+pub async fn run(context: &PlacementContext, term: Term) -> Result<BalanceResponse, AdminFailure> {
+    context.resync(term);
+    let (mut found, has_time, projection) = {
+        let leader_cache = context.leader_cache(term);
+        let dispatch = &leader_cache.dispatch;
+        let (mut found, has_time) = current(dispatch, &context.setup.paused);
+        let is_current = dispatch.forecast.as_ref().is_some_and(|(_, until_ms)| dispatch.now_ms() < *until_ms);
+        let projection =
+            (!found.balanced).then(|| (!is_current).then(|| dispatch.planner().project(dispatch.now_ms())));
+        if let Some(growth) = growth::pending_replicas(context, dispatch)
+            && growth.obstacle != Some(GrowthObstacle::Unavailable)
+        {
+            found.balanced &= growth.obstacle.is_some();
+            let lines = if growth.obstacle.is_some() { &mut found.stays } else { &mut found.waits_for };
+            lines.push(tolerance::describe_growth(&leader_cache, growth));
+        }
+        (found, has_time, projection)
+    };
+    let Some(projection) = projection else { return Ok(found) };
+    if let Some(projection) = projection {
+        let regions = projection.map.region_count() as u64;
+        let forecast = forecast(projection).await?;
+        let dispatch = &mut context.leader_cache(term).dispatch;
+        let followed = forecast.operators - forecast.estimated.replicas;
+        let until_ms = dispatch.now_ms() + followed * REUSE_MS_PER_MOVE + regions / REGIONS_PER_REUSE_MS;
+        dispatch.forecast = Some((forecast, until_ms));
+    }
+    let dispatch = &context.leader_cache(term).dispatch;
+    let (forecast, _) = dispatch.forecast.as_ref().ok_or("the placement leader has changed; try again")?;
+    let copies = forecast.total();
+    found.moves_left = found.moves_left.max(u64::from(found.operators) + forecast.operators);
+    found.bytes_left += copies.bytes;
+    (found.bytes_to_move, found.leaders_to_move) = (forecast.balancing_bytes, forecast.transfers as u32);
+    let seconds =
+        dispatch.planner().seconds_for(found.bytes_left.max(copies.replicas * REGION_BYTES_MIN), dispatch.now_ms());
+    Ok(BalanceResponse { seconds_left: seconds.filter(|_| has_time).unwrap_or(0), ..found })
+}
 
-/// What is still to be done. `defaults_paused`: the schedulers that are paused in new clusters. Their proposals do not count.
-pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> BalanceResponse {
+/// Computes a forecast on another thread, so that heartbeats do not wait for it.
+pub async fn forecast(projection: Projection) -> Result<Forecast, AdminFailure> {
+    world::off_thread(|| projection.forecast()).await.map_err(|error| format!("cannot plan the moves: {error}"))
+}
+
+/// The state without the moves that have not started, and whether the time for those can be known. `defaults_paused`: the schedulers that
+/// are paused in new clusters. Their proposals do not count.
+fn current(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> (BalanceResponse, bool) {
     let (planner, now_ms) = (dispatch.planner(), dispatch.now_ms());
     let (map, config, operators) = (planner.map(), planner.config(), planner.operators());
     let (mut waits_for, mut stays) = (Vec::from_iter(dispatch.complete_map().err()), Vec::new());
@@ -67,62 +110,25 @@ pub fn balance(dispatch: &OperatorDispatcher, defaults_paused: &[String]) -> Bal
     let draining = map.stores().filter(|store| config.is_drained(store) && !store.replicas.is_empty()).count();
     let replicas_to_repair = replicas_to_repair(dispatch, now_ms);
     let count = operators.active().len();
-    // If a scheduler does not propose anything, there is nothing to move for it.
-    let beyond = |kind, of: Amount, tolerance| match wanted.contains(&kind) {
-        true => beyond(dispatch, of, tolerance),
-        false => 0,
-    };
-    let bytes_to_move =
-        beyond(SchedulerKind::Replicas, |store| (store.planned.bytes, store.data_weight), config.balance_tolerance);
-    let excess: u64 = map.in_service().filter(|_| wanted.contains(&SchedulerKind::Room)).map(low_space::excess).sum();
-    let leaders_to_move =
-        beyond(SchedulerKind::Leaders, |store| (store.planned.leaders, store.weight), config.leader_tolerance);
-    let bytes_to_move = bytes_to_move.max(excess);
-    let (copies, bytes) = copies_left(planner, bytes_to_move, now_ms);
-    let load = planner.load_left(now_ms);
-    let bytes_left = bytes + load.bytes + map.stores().map(|store| store.receiving_bytes).sum::<u64>();
-    let misplaced =
-        map.stores().filter(|store| store.leader_exclusion.is_some() && wanted.contains(&SchedulerKind::Zones));
-    let misplaced: u64 = misplaced.map(|store| store.planned.leaders).sum();
-    let leaders_to_move = leaders_to_move.max(misplaced);
-    let not_begun = (copies + load.moves + misplaced).max((!wanted.is_empty()).into());
     let is_at_work = |kind: &SchedulerKind| {
         wanted.contains(kind) || operators.active().any(|one| one.plan.by == PlanOrigin::Scheduler(*kind))
     };
     let has_time = moves && !OPEN_ENDED.iter().any(is_at_work);
     let rests = wanted.is_empty() && draining == 0 && map.scatter.is_empty() && replicas_to_repair == 0;
-    BalanceResponse {
-        header: None,
+    let found = BalanceResponse {
         balanced: dispatch.complete_map().is_ok() && count == 0 && rests && starting.is_none(),
-        bytes_to_move,
-        leaders_to_move: leaders_to_move as u32,
         replicas_to_repair: replicas_to_repair as u32,
         operators: count as u32,
         operators_done: operators.stats().done(),
         bytes_moved: operators.stats().copied_bytes,
         waits_for,
         stays,
-        seconds_left: planner.seconds_for(bytes_left, now_ms).filter(|_| has_time).unwrap_or(0),
-        moves_left: count as u64 + not_begun,
-        bytes_left,
+        moves_left: (count + usize::from(!wanted.is_empty())) as u64,
+        bytes_left: map.stores().map(|store| store.receiving_bytes).sum(),
         gathering: planner.gathering().unwrap_or_default(),
-    }
-}
-
-/// About how many replicas have to be copied for which no operator has started, and their bytes: those that leave their stores and those
-/// that regions lack, or `bytes_to_move` if that is more.
-fn copies_left(planner: &Planner, bytes_to_move: u64, now_ms: u64) -> (u64, u64) {
-    let (map, config) = (planner.map(), planner.config());
-    let total = |of: fn(&StoreView) -> u64| map.stores().map(of).sum::<u64>();
-    let mean_bytes =
-        (total(|store| store.held.bytes) / total(|store| store.held.replicas).max(1)).max(REGION_BYTES_MIN);
-    let wanted = (map.regions().len() * config.replicas) as u64;
-    let lacking = wanted.saturating_sub(total(|store| store.planned.replicas));
-    let leaving = map.stores().filter(|store| config.is_drained(store) || config.should_replace_store(store, now_ms));
-    let (copies, bytes) = leaving.fold((lacking, lacking * mean_bytes), |(copies, bytes), store| {
-        (copies + store.planned.replicas, bytes + store.planned.bytes)
-    });
-    if bytes >= bytes_to_move { (copies, bytes) } else { (bytes_to_move.div_ceil(mean_bytes), bytes_to_move) }
+        ..BalanceResponse::default()
+    };
+    (found, has_time)
 }
 
 /// The operators in progress, the oldest first.
@@ -135,21 +141,6 @@ fn under_way(dispatch: &OperatorDispatcher) -> Vec<String> {
         lines.push(format!("{more} more operators, which `braid admin operator list` shows"));
     }
     lines
-}
-
-/// How much stores have above the mean, if they differ by more than the tolerance. Up to half the tolerance above the mean remains.
-fn beyond(dispatch: &OperatorDispatcher, of: Amount, tolerance: f64) -> u64 {
-    let map = dispatch.planner().map();
-    let shares = || map.in_service().map(of).map(|(amount, weight)| amount as f64 / weight);
-    let (sum, weights) = map.in_service().map(of).fold((0, 0.0), |all, one| (all.0 + one.0, all.1 + one.1));
-    let mean = sum as f64 / weights;
-    let apart = shares().fold(0.0, f64::max) - shares().fold(f64::INFINITY, f64::min);
-    // A difference of one leader cannot be avoided.
-    if apart <= tolerance * mean || (apart <= 1.0 && mean > 0.0) {
-        return 0;
-    }
-    let most = mean * (1.0 + tolerance / 2.0);
-    map.in_service().map(of).map(|(amount, weight)| (amount as f64 - most * weight).max(0.0) as u64).sum()
 }
 
 /// The number of missing and surplus voters, of replicas on stores that are given up, and of regions with leftover learners that no

@@ -7,7 +7,7 @@ use braid_planner::risks::stop::REPORT_AGE;
 use braid_proto::id::{StoreId, Term};
 use tokio::time::sleep;
 
-use super::{AdminFailure, members, regions, schedulers, stores};
+use super::{AdminFailure, members, planned_copies, regions, schedulers, stores};
 use crate::context::PlacementContext;
 
 pub async fn run(
@@ -33,10 +33,13 @@ pub async fn run(
         }
         Order::RegionPlan(plan) => wanted.region_id = regions::check_plan(context, term, *plan).await?.0,
         Order::SetReplicas(set) => schedulers::check_replication_factor(context, term, set.replicas)?,
+        Order::AddStores(_) => context.leader_cache(term).dispatch.ready()?,
     }
     if !context.leads(term) {
         return Err("the placement leader has changed; try again".to_owned());
     }
     let (stores, regions) = (stores::list(context, term), regions::list(context, term, &wanted));
-    Ok(ClusterLists::new(member_states, stores, regions, &schedulers::settings(context, term))?.judge(&order))
+    let verdict =
+        ClusterLists::new(member_states, stores, regions, &schedulers::settings(context, term))?.judge(&order);
+    planned_copies::add_to(verdict, context, term, &order).await
 }

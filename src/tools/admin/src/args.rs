@@ -122,6 +122,12 @@ pub enum AdminCommand {
         /// Timeout in seconds [default: none while rebalancing makes progress]
         #[arg(long, value_name = "SECONDS", conflicts_with = "status", value_parser = seconds::<{ u64::MAX }>)]
         timeout: Option<u64>,
+        /// Only list the replicas that will be copied, and the room for new data afterwards
+        #[arg(long, conflicts_with_all = ["status", "timeout"])]
+        dry_run: bool,
+        /// Assume that this many stores join, each in the zone with the least capacity
+        #[arg(long, value_name = "STORES", requires = "dry_run")]
+        add: Option<u32>,
     },
     /// Recovers regions after quorum loss and may lose acknowledged writes; permanently removes the lost stores
     Recover(RecoverArgs),

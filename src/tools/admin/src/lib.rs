@@ -79,6 +79,9 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Operator(command) => operator::run(connection, output, command).await,
         AdminCommand::Quota(command) => quota::run(connection, output, command).await,
         AdminCommand::Upgrade(command) => upgrade::run(connection, output, command).await,
+        AdminCommand::Rebalance { dry_run: true, add, .. } => {
+            output::print(output, &cluster::planned_copies::run(connection, add.unwrap_or(0)).await?)
+        }
         AdminCommand::Rebalance { status: true, .. } => cluster::rebalance::status(connection, output).await,
         AdminCommand::Rebalance { timeout, .. } => cluster::rebalance::run(connection, output, timeout).await,
         AdminCommand::CanStop(args) => cluster::can_stop::run(connection, output, &args).await,

@@ -18,7 +18,7 @@ mod drain;
 mod evict;
 mod label;
 pub mod list;
-mod room;
+pub mod room;
 pub mod view;
 
 use list::StoreList;

@@ -63,6 +63,12 @@ fn a_store_is_drained_and_a_killed_one_is_rebuilt_elsewhere() {
     cluster.admin(&["scheduler", "resume", "all"]);
     must_end_well(&cluster, &["rebalance", "--timeout", "60"]);
     assert_eq!(cluster.admin(&["rebalance", "--status"])["balanced"], true);
+    assert_eq!(cluster.admin(&["rebalance", "--dry-run"])["copies"].as_array().map(Vec::len), Some(0));
+    let (planned, _) = must_end_well(&cluster, &["rebalance", "--dry-run", "--add", "1"]);
+    assert!(
+        planned.contains("\nnew-1 ") && planned.contains("\n3 replicas (") && planned.contains("room for new data"),
+        "{planned}"
+    );
 
     // Back in service, it takes what a killed store held.
     let back = cluster.admin(&["store", "drain", &fourth_id, "--stop"]);

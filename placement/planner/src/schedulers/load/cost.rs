@@ -2,7 +2,8 @@
 //!
 //! | Region | What counts |
 //! |---|---|
-//! | Its leader gathers (`gathering`) | Only that a store of the cover leads it. Leaders that an administrator has placed stay |
+//! | An administrator has placed its leader | Nothing, unless load is spread and the scheduler [`owns`] it |
+//! | Its leader gathers (`gathering`) | That a store of the cover leads it, and then the sum of squares of their numbers of leaders |
 //! | The scheduler [`owns`] it | The sum of squares of the stores' work, and of their work as leaders |
 //! | Any other | The sum of squares of the stores' numbers of leaders. If that stays the same, the store colocated with the sequencer wins |
 //!
@@ -136,7 +137,7 @@ impl<'a> LoadCostModel<'a> {
     }
 
     /// Whether leaders gather on a store.
-    pub fn gathers_on(&self, store: &StoreView) -> bool {
+    fn gathers_on(&self, store: &StoreView) -> bool {
         self.pass.map.gathering.stores.contains(&store.id)
     }
 
@@ -151,15 +152,20 @@ impl<'a> LoadCostModel<'a> {
         let (load, is_owned) = (region.reported.load, owns(map, self.pass.config, region));
         let is_chosen = map.chosen_leaders.get(&region.id()) == Some(&from.id);
         let gain = |reason, amount| (reason, MoveGain { relieves: false, amount });
-        if map.gathering.is_on() && (is_chosen || self.gathers_on(from)) {
+        if is_chosen && !(is_owned && map.balance.spreads()) {
             return None;
         }
         if gathering::gathers(map, region) {
-            let comes = self.gathers_on(to) && f64::from(to.leading_percent()) < map.gathering.calm_percent;
-            // The busiest region first, to the store with the fewest leaders.
-            return comes.then(|| gain(GainRule::Gather, load.ops as f64 + 1.0 / (2.0 + to.leader_score())));
+            if !self.gathers_on(to) || f64::from(to.leading_percent()) >= map.gathering.calm_percent {
+                return None;
+            }
+            return match self.gathers_on(from) {
+                true => self.evens_leaders(from, to).then(|| gain(GainRule::Count, -to.leader_score())),
+                // The busiest region first, to the store with the fewest leaders.
+                false => Some(gain(GainRule::Gather, load.ops as f64 + 1.0 / (2.0 + to.leader_score()))),
+            };
         }
-        if self.gathers_on(to) {
+        if self.gathers_on(from) || self.gathers_on(to) {
             return None;
         }
         match (self.pass.kind == SchedulerKind::Hot, is_owned) {
@@ -169,7 +175,7 @@ impl<'a> LoadCostModel<'a> {
                 let urgency = if map.gathering.is_releasing(self.pass.now_ms) { 1 + load.ops } else { 1 };
                 Some(gain(GainRule::Count, urgency as f64 * (from.leader_score() - to.leader_score())))
             }
-            (false, false) if self.is_nearer(from, to) && !is_chosen => {
+            (false, false) if self.is_nearer(from, to) => {
                 let fits = load.ops >= NEAR_OPS_MIN && to.planned.ops + load.ops <= from.planned.ops;
                 fits.then(|| gain(GainRule::Near, -1.0 / load.ops as f64))
             }
@@ -179,8 +185,11 @@ impl<'a> LoadCostModel<'a> {
 
     /// Whether `balance-leaders` could want any transfer between two stores.
     pub fn may_transfer(&self, from: &StoreView, to: &StoreView) -> bool {
-        let gathers = self.gathers_on(to) && !self.gathers_on(from);
-        gathers || self.evens_leaders(from, to) || self.is_nearer(from, to)
+        match (self.gathers_on(from), self.gathers_on(to)) {
+            (false, true) => true,
+            (true, false) => false,
+            _ => self.evens_leaders(from, to) || self.is_nearer(from, to),
+        }
     }
 
     /// Whether two stores differ by more than the tolerance in leaders, and a transfer makes them more even.
@@ -218,11 +227,9 @@ impl<'a> LoadCostModel<'a> {
         if amount <= 0.0 || slope <= (led + kept) * self.tolerated() {
             return None;
         }
-        if let Some(giver) = giver {
+        if giver.is_some() {
             // A transfer is much cheaper than a copy.
             amount /= 2.0;
-            // A region that leaves its team is copied once more when it has cooled down.
-            amount /= if map.copysets().keeps(region, giver.id, to.id) { 1.0 } else { 2.0 };
             // A strained store would pay for a copy that does not relieve it.
             let is_strained = map.store(leader).is_some_and(|store| store.utilisation.is_strained(self.pass.now_ms));
             amount /= if is_strained && !one.leads() { 4.0 } else { 1.0 };

@@ -11,7 +11,7 @@
 //! 4. Both the load and a release are remembered for ten minutes, and for a day if they recur ([`Recurrence`]).
 //! 5. Only leaders send replicas. So gathering also pauses while data is copied because a store has joined, is drained or was lost.
 //!
-//! This module only sets the state. `cost` turns it into transfers, and `schedulers::copysets` into moves of replicas.
+//! This module only sets the state. `cost` turns it into transfers, and no replica moves for it.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +19,7 @@ use braid_proto::id::StoreId;
 
 use super::utilisation::{GATHER_PERCENT, LASTS_MS, MEMORY_MS, SATURATED_PERCENT};
 use crate::PlannerConfig;
+use crate::failure_domains::HOST;
 use crate::map::{RegionMap, RegionView, ReportedLoad, StoreView, choose_cover};
 use crate::store_condition::{GatheringState, Recurrence};
 
@@ -36,8 +37,8 @@ const SMALL_REGIONS_MAX: usize = 256;
 const SURGE_PERCENT: f64 = 25.0;
 /// Round trips that take this much longer than twice the usual time show a congested link, or a distant store.
 const CONGESTED_MS: u32 = 20;
-/// Copies to one store with up to this many bytes together end within about a tick. They need no further senders, and delay no other move.
-pub const SMALL_COPIES_BYTES: u64 = 16 << 20;
+/// Copies to one store with up to this many bytes together end within about a tick. They need no further senders.
+const SMALL_COPIES_BYTES: u64 = 16 << 20;
 /// A resize has ended when there have been no larger copies for this long.
 const RESIZE_QUIET_MS: u64 = 10_000;
 /// How many stores a message names.
@@ -92,6 +93,11 @@ impl GatheringState {
         now_ms < self.releasing_until_ms
     }
 
+    /// Whether leaders will gather again when the copies of a resize have ended.
+    pub fn is_interrupted(&self, now_ms: u64) -> bool {
+        self.yields_to_copies && self.load.holds(now_ms)
+    }
+
     /// Follows the operations per second of the cluster.
     fn follow_load(&mut self, ops: u64, stores: usize, config: &PlannerConfig, now_ms: u64) {
         // A new store should take its share of a light load, whatever the load was earlier.
@@ -122,8 +128,7 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, is_paused: bool, now_
     let (mut state, ops) = (map.gathering.clone(), map.load().ops);
     let beside_sequencer = map.colocated_with_leader().filter(|_| !map.is_wide(config.replicas));
     let limits = if beside_sequencer.is_some() { SEQUENCER_LIMITS } else { LIMITS };
-    let staying: Vec<&StoreView> =
-        map.stores().filter(|store| !store.draining && !config.should_replace_store(store, now_ms)).collect();
+    let staying: Vec<&StoreView> = map.stores().filter(|store| config.keeps(store, now_ms)).collect();
     let cover = candidates(map, config, beside_sequencer, &staying);
     let usable: Vec<&StoreView> = map.leading().filter(|store| cover.contains(&store.id)).collect();
     let is_small = map.regions().len() <= SMALL_REGIONS_MAX * cover.len();
@@ -141,7 +146,7 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, is_paused: bool, now_
     let pays = config.gather_ops > 0 && (state.load.holds(now_ms) || (is_small && beside_sequencer.is_some()));
 
     let has_traffic = ops > config.gather_ops / 2 || map.load().written >= config.hot_bytes_min;
-    let is_congested = has_traffic && has_congested_store(map, &usable);
+    let is_congested = has_traffic && (has_congested_store(map, &usable) || has_busy_machine(map, &usable, limits.end));
     let leading = || map.stores().filter(|store| store.is_up() && !store.leaders.is_empty());
     let is_busy = is_congested || leading().any(|store| store.utilisation.leading >= limits.end);
     state.busy_since_ms = is_busy.then(|| state.busy_since_ms.unwrap_or(now_ms));
@@ -170,7 +175,6 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, is_paused: bool, now_
     if gathers && !state.is_on() {
         state.began_ms = now_ms;
     }
-    state.shapes_copysets = gathers && !is_paused && usable.len() == cover.len() && cover == *map.copysets().cover();
     state.stores = if gathers { cover } else { BTreeSet::new() };
     (state.takes_idle_regions, state.calm_percent) = (is_small, limits.calm);
     state.is_beside_sequencer = beside_sequencer.is_some();
@@ -178,7 +182,7 @@ pub fn update(map: &mut RegionMap, config: &PlannerConfig, is_paused: bool, now_
 }
 
 /// Whether a region's leader belongs on the cover now.
-pub(crate) fn gathers(map: &RegionMap, region: &RegionView) -> bool {
+pub(super) fn gathers(map: &RegionMap, region: &RegionView) -> bool {
     map.gathering.is_on()
         && (map.gathering.takes_idle_regions || region.reported.load != ReportedLoad::default())
         && map.chosen_leaders.get(&region.id()) != Some(&region.leader_store())
@@ -207,7 +211,7 @@ pub(crate) fn describe(map: &RegionMap) -> Option<String> {
 
 /// Says that a release or a resize keeps leaders from gathering; `None` if neither does.
 pub(super) fn describe_release(map: &RegionMap, now_ms: u64) -> Option<String> {
-    if map.gathering.yields_to_copies && map.gathering.load.holds(now_ms) {
+    if map.gathering.is_interrupted(now_ms) {
         return Some("leaders do not gather while stores join or leave, so that more stores send replicas".to_owned());
     }
     let minutes = map.gathering.release.left_ms(now_ms).div_ceil(60_000);
@@ -256,6 +260,17 @@ fn has_congested_store(map: &RegionMap, usable: &[&StoreView]) -> bool {
         let on_network_ms = store.pace.round_trip_ms.saturating_sub(store.pace.cpu_wait_ms().saturating_mul(4));
         on_network_ms.saturating_sub(CONGESTED_MS) > usual_ms.saturating_mul(2)
     })
+}
+
+/// Whether the machine of one of these stores is used beyond `limit`, and another machine clearly less. Several stores of one machine can
+/// use it up although each has capacity to spare.
+fn has_busy_machine(map: &RegionMap, usable: &[&StoreView], limit: f64) -> bool {
+    let percent = |store: &StoreView| f64::from(store.pace.machine_percent);
+    let idlest = map.leading().map(percent).filter(|percent| *percent > 0.0).fold(f64::INFINITY, f64::min);
+    let shares_machine = |store: &StoreView| {
+        usable.iter().any(|other| other.id != store.id && other.labels.get(HOST) == store.labels.get(HOST))
+    };
+    usable.iter().any(|store| percent(store) >= limit.max(idlest + SURGE_PERCENT) && shares_machine(store))
 }
 
 /// The usage of the busiest of these stores if they led all regions, at the cluster's present usage for each unit of work. That is

@@ -24,6 +24,8 @@ pub trait AdminOperation {
     type Done;
     /// How long the administrator waits.
     const TIMEOUT: Duration;
+    /// Whether the operator is also cancelled if the caller stops waiting earlier.
+    const ENDS_WITH_CALLER: bool = false;
 
     /// The next step. `last`: the last operator that was started for this request, and how it ended.
     ///
@@ -57,16 +59,16 @@ pub async fn run_to_completion<W: AdminOperation>(
     operation: &W,
 ) -> Result<W::Done, AdminFailure> {
     let deadline = Instant::now() + W::TIMEOUT;
-    let mut begun = None;
+    let mut begun = BegunOperator { context, term, id: None, is_cancelled: W::ENDS_WITH_CALLER };
     loop {
         let next_report = context.report_arrived.notified();
-        let next = check(&context.leader_cache(term), begun, operation)?;
+        let next = check(&context.leader_cache(term), begun.id, operation)?;
         let waits_for = match next {
             AdminOperationStep::Done(done) => return Ok(done),
             AdminOperationStep::Wait(why) => why,
             AdminOperationStep::Begin(plan) => match begin(context, term, plan).await? {
                 Ok(operator) => {
-                    begun = Some(operator);
+                    begun.id = Some(operator);
                     continue;
                 }
                 Err(why) => why,
@@ -76,7 +78,7 @@ pub async fn run_to_completion<W: AdminOperation>(
             return Err("the placement leader has changed; check the current state, and try again".to_owned());
         }
         if Instant::now() + PAUSE >= deadline {
-            give_up(&mut context.leader_cache(term), begun);
+            begun.is_cancelled = true;
             return Err(operation.timeout_error(&waits_for));
         }
         _ = tokio::time::timeout(PAUSE, next_report).await;
@@ -117,9 +119,21 @@ async fn begin(
     Ok(start(context, &mut context.leader_cache(term), plan))
 }
 
-fn give_up(leader_cache: &mut LeaderCache, begun: Option<OperatorId>) {
-    let under_way = begun.and_then(|id| leader_cache.dispatch.planner().operators().under_way(id));
-    if let Some(region) = under_way.map(|operator| operator.plan.region) {
-        leader_cache.dispatch.cancel(region, "the admin request timed out");
+/// The last operator that was started for a request.
+struct BegunOperator<'a> {
+    context: &'a PlacementContext,
+    term: Term,
+    id: Option<OperatorId>,
+    /// Whether it is cancelled if it is still in progress when the request ends.
+    is_cancelled: bool,
+}
+
+impl Drop for BegunOperator<'_> {
+    fn drop(&mut self) {
+        let Some(id) = self.id.filter(|_| self.is_cancelled && self.context.leads(self.term)) else { return };
+        let dispatch = &mut self.context.leader_cache(self.term).dispatch;
+        if let Some(region) = dispatch.planner().operators().under_way(id).map(|operator| operator.plan.region) {
+            dispatch.cancel(region, "the admin request timed out");
+        }
     }
 }

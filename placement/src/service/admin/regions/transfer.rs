@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use braid_planner::{EndedOperator, OperatorOutcome, OperatorPlan, RegionMap, RegionView, StoreView};
+use braid_planner::schedulers::leader_zones::LeaderExclusion;
+use braid_planner::{
+    EndedOperator, OperatorOutcome, OperatorPlan, Planner, RegionMap, RegionView, SchedulerKind, StoreView,
+    select_store,
+};
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::Region;
 
-use super::AdminFailure;
 use super::operation::{AdminOperation, AdminOperationStep, run_to_completion};
+use super::{AdminFailure, check_quorum};
 use crate::context::{LeaderCache, PlacementContext};
 use crate::dispatch::handover_notes;
 
@@ -24,6 +28,7 @@ pub async fn transfer_leader(
     if context.store(to).is_none() {
         return Err(format!("there is no store {to}; `braid admin store list` shows the stores"));
     }
+    context.resync(term);
     run_to_completion(context, term, &TransferLeaderOperation { region, to }).await?;
     // It may have led already, and then no operator has noted the choice.
     context.leader_cache(term).dispatch.choose_leader(region, to);
@@ -40,6 +45,7 @@ struct TransferLeaderOperation {
 impl AdminOperation for TransferLeaderOperation {
     type Done = ();
     const TIMEOUT: Duration = Duration::from_secs(15);
+    const ENDS_WITH_CALLER: bool = true;
 
     fn next(
         &self,
@@ -53,12 +59,12 @@ impl AdminOperation for TransferLeaderOperation {
         let known = map.get(id);
         let known = known.ok_or_else(|| format!("no region {id}; `braid admin region list` shows the regions"))?;
         check_target(&known.reported.region, self.to)?;
+        check_quorum(leader_cache, known)?;
         if let Some(next) = led_by(map, known, self.to) {
             return Ok(next);
         }
-        let aversion = |store| map.store(store)?.leader_exclusion;
-        if let Some(reason) = aversion(self.to).filter(|reason| Some(*reason) > aversion(known.leader_store())) {
-            return Err(format!("{} {}, so the leader would move back immediately", self.to, reason.text()));
+        if let Some(reason) = eviction_reason(leader_cache.dispatch.planner(), known, self.to) {
+            return Err(format!("{} {reason}, so the leader would move back immediately", self.to));
         }
         let unknown = || AdminOperationStep::Wait(format!("no leader of {id} is known"));
         Ok(map
@@ -79,6 +85,20 @@ fn led_by(map: &RegionMap, region: &RegionView, to: StoreId) -> Option<AdminOper
         true => AdminOperationStep::Done(()),
         false => AdminOperationStep::Wait(format!("{to} does not respond")),
     })
+}
+
+/// Why a scheduler would take the region's leader off `to` again. The text follows the store's name.
+fn eviction_reason(planner: &Planner, region: &RegionView, to: StoreId) -> Option<&'static str> {
+    let (store, leader) = (planner.map().store(to)?, planner.map().store(region.leader_store()));
+    let faults = [
+        (SchedulerKind::Drain, store.draining, "is being drained"),
+        (SchedulerKind::Full, store.full, "is full"),
+        (SchedulerKind::Slow, store.slow.is_some(), "is much slower than the other stores"),
+    ];
+    let fault = faults.into_iter().find(|(kind, applies, _)| *applies && !planner.is_paused(*kind));
+    let fault = fault.filter(|_| select_store::next_leader(planner.map(), region, to).is_some());
+    let exclusion = store.leader_exclusion.filter(|own| Some(*own) > leader.and_then(|leader| leader.leader_exclusion));
+    exclusion.map(LeaderExclusion::text).or(fault.map(|(_, _, text)| text))
 }
 
 fn check_target(region: &Region, to: StoreId) -> Result<(), AdminFailure> {

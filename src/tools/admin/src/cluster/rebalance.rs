@@ -29,7 +29,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(60);
 pub struct BalanceView {
     /// Nothing is in progress, and no scheduler wants to do anything.
     balanced: bool,
-    /// About how many operators are still needed, including those in progress, and the bytes that they copy.
+    /// The operators that are still needed, including those in progress, and the bytes that they copy.
     moves_left: u64,
     bytes_left: u64,
     bytes_to_move: u64,
