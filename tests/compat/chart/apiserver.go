@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/json"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -35,7 +36,7 @@ func startAPIServer(program, dir string) (*apiServer, error) {
 		return nil, err
 	}
 	users := filepath.Join(dir, "users")
-	if err := os.WriteFile(users, []byte(token+",administrator,administrator\n"), 0o600); err != nil {
+	if err := os.WriteFile(users, []byte(token+",administrator,administrator,system:masters\n"), 0o600); err != nil {
 		return nil, err
 	}
 	port, err := freePort()
@@ -46,7 +47,7 @@ func startAPIServer(program, dir string) (*apiServer, error) {
 		"--etcd-servers", os.Getenv("ENDPOINTS"),
 		"--etcd-cafile", os.Getenv("CACERT"), "--etcd-certfile", os.Getenv("CERT"), "--etcd-keyfile", os.Getenv("KEY"),
 		"--bind-address", "127.0.0.1", "--advertise-address", "127.0.0.1", "--endpoint-reconciler-type", "none", "--secure-port", port,
-		"--cert-dir", filepath.Join(dir, "certificates"), "--token-auth-file", users, "--authorization-mode", "AlwaysAllow",
+		"--cert-dir", filepath.Join(dir, "certificates"), "--token-auth-file", users, "--authorization-mode", "RBAC",
 		"--service-account-issuer", "https://localhost", "--service-account-key-file", key, "--service-account-signing-key-file", key,
 		"--service-cluster-ip-range", "127.1.0.0/24"))
 	if err != nil {
@@ -87,6 +88,14 @@ func (s *apiServer) claim(name, release string) error {
  "metadata": {"name": %q, "labels": {"app.kubernetes.io/instance": %q}},
  "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "5Gi"}}}}`, name, release)
 	return s.ask(http.MethodPost, "api/v1/namespaces/"+namespace+"/persistentvolumeclaims", claim)
+}
+
+func (s *apiServer) create(page string, object any) error {
+	text, err := json.Marshal(object)
+	if err != nil {
+		return err
+	}
+	return s.ask(http.MethodPost, page, string(text))
 }
 
 func (s *apiServer) ask(method, page, change string) error {

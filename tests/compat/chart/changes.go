@@ -21,13 +21,16 @@ func firstYear(helm *helm, server *apiServer) error {
 	if err := promoteStandby(&release{helm, server, "spare"}); err != nil {
 		return err
 	}
+	if err := keepsLostCertificate(&release{helm, server, "lost"}); err != nil {
+		return err
+	}
 	return changeParts(&release{helm, server, "grown"})
 }
 
-// The default release `fresh` has a peer certificate and a policy. One without TLS gets there in two upgrades, which keep its certificate.
+// The default release `fresh` has a peer certificate, and no policy. One without TLS gets there in two upgrades, which keep its certificate.
 func protectsPeers(r *release, fresh string) error {
 	const optional = "--peer-tls-optional=true"
-	if err := errors.Join(has[corev1.Secret](fresh, "Secret", 1), has[networkingv1.NetworkPolicy](fresh, "NetworkPolicy", 1)); err != nil {
+	if err := errors.Join(has[corev1.Secret](fresh, "Secret", 1), has[networkingv1.NetworkPolicy](fresh, "NetworkPolicy", 0)); err != nil {
 		return err
 	}
 	if !strings.Contains(fresh, "--peer-trusted-ca-file=") || strings.Contains(fresh, optional) {
@@ -55,6 +58,33 @@ func protectsPeers(r *release, fresh string) error {
 		return errors.New("an upgrade has replaced the peer certificate")
 	}
 	return nil
+}
+
+// No upgrade replaces a certificate that is lost while pods use it, even if only the pods are left. The release's manifest restores it.
+func keepsLostCertificate(r *release) error {
+	const core = "api/v1/namespaces/" + namespace
+	set := r.name + "-braid"
+	manifest, err := r.helm.install(r.name)
+	if err != nil {
+		return err
+	}
+	secrets, err1 := objects[corev1.Secret](manifest, "Secret")
+	sets, err2 := objects[appsv1.StatefulSet](manifest, "StatefulSet")
+	if err := errors.Join(err1, err2, r.server.ask(http.MethodDelete, core+"/secrets/"+set+"-peer-tls", "")); err != nil {
+		return err
+	}
+	const because = "-peer-tls is gone"
+	if err := refused(r.change("image.tag=next"), because); err != nil {
+		return err
+	}
+	pod := corev1.Pod{ObjectMeta: sets[0].Spec.Template.ObjectMeta, Spec: sets[0].Spec.Template.Spec}
+	pod.Name, pod.Spec.Volumes = set+"-0", append(pod.Spec.Volumes, corev1.Volume{Name: "data"})
+	err = errors.Join(r.server.ask(http.MethodPost, core+"/serviceaccounts", `{"metadata": {"name": "default"}}`),
+		r.server.create(core+"/pods", pod), r.server.ask(http.MethodDelete, statefulSet(set), ""))
+	if err := errors.Join(err, refused(r.change("image.tag=next"), because)); err != nil {
+		return err
+	}
+	return errors.Join(r.server.create(core+"/secrets", secrets[0]), r.change("image.tag=next"))
 }
 
 // A standby follows backups until its promotion, and makes its own afterwards.

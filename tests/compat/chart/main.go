@@ -53,6 +53,12 @@ func check(braid, tools, chart string) (failed error) {
 	if err := firstYear(helm, server); err != nil {
 		return fmt.Errorf("changes of values: %w", err)
 	}
+	if err := policies(helm, server); err != nil {
+		return fmt.Errorf("the network policy: %w", err)
+	}
+	if err := platforms(helm, server, dir); err != nil {
+		return fmt.Errorf("what platforms ask for: %w", err)
+	}
 	if err := servers(helm, server, braid, filepath.Join(dir, "servers")); err != nil {
 		return fmt.Errorf("three servers: %w", err)
 	}
@@ -281,27 +287,31 @@ func (h *helm) names(braid string) error {
 // Wrong values are refused with what is wrong.
 func (h *helm) refuses() error {
 	for values, because := range map[string]string{
-		"servers.replicas=9":                "/servers/replicas",
-		"server.replicas=3":                 "'server' not allowed",
-		"shape=server":                      "/shape",
-		"placement.replicas=2":              "/placement/replicas",
-		"servers.disk.size=many":            "/servers/disk/size",
-		"servers.flags.data-dir=/elsewhere": "the chart sets --data-dir itself",
-		"servers.flags.Quota=1":             "/servers/flags",
-		"backup.to=ftp://nowhere":           "/backup/to",
-		"backup.to=/backup":                 "backup.claim must name",
-		"spread.hosts=never":                "/spread/hosts",
-		"tls.clients.verify=perhaps":        "/tls/clients/verify",
-		"backup.schedule=hourly":            "/backup/schedule",
-		"backup.nextWithin=soon":            "/backup/nextWithin",
-		"backup.follow=true":                "backup.follow needs backup.to",
-		"standby.from=/backup":              "backup.claim must name",
-		"backup.keep=4w":                    "/backup/keep",
-		"backup.keep=0d":                    "/backup/keep",
-		"backup.nextWithin=0s":              "/backup/nextWithin",
-		"backup.to=s3:///braid":             "/backup/to",
-		"backup.to=s3://b/braid # daily":    "/backup/to",
-		"standby.cluster=old":               "/standby/cluster",
+		"servers.replicas=9":                         "/servers/replicas",
+		"server.replicas=3":                          "'server' not allowed",
+		"shape=server":                               "/shape",
+		"placement.replicas=2":                       "/placement/replicas",
+		"servers.disk.size=many":                     "/servers/disk/size",
+		"servers.flags.data-dir=/elsewhere":          "the chart sets --data-dir itself",
+		"servers.flags.Quota=1":                      "/servers/flags",
+		"backup.to=ftp://nowhere":                    "/backup/to",
+		"backup.to=/backup":                          "backup.claim must name",
+		"spread.hosts=never":                         "/spread/hosts",
+		"tls.clients.verify=perhaps":                 "/tls/clients/verify",
+		"backup.schedule=hourly":                     "/backup/schedule",
+		"backup.nextWithin=soon":                     "/backup/nextWithin",
+		"backup.follow=true":                         "backup.follow needs backup.to",
+		"standby.from=/backup":                       "backup.claim must name",
+		"backup.keep=4w":                             "/backup/keep",
+		"backup.keep=0d":                             "/backup/keep",
+		"backup.nextWithin=0s":                       "/backup/nextWithin",
+		"backup.to=s3:///braid":                      "/backup/to",
+		"backup.to=s3://b/braid # daily":             "/backup/to",
+		"networkPolicy.ports={0}":                    "/networkPolicy/ports",
+		"servers.sidecars[0].image=x":                "/servers/sidecars",
+		`labels.helm\.sh/chart=x`:                    "itself: remove it from labels",
+		`pods.labels.app\.kubernetes\.io/instance=x`: "itself: remove it from pods.labels",
+		"standby.cluster=old":                        "/standby/cluster",
 	} {
 		_, err := h.run("template", "x", h.chart, "--set", values)
 		if err == nil || !strings.Contains(err.Error(), because) {

@@ -1,3 +1,6 @@
+# For the `condition` of a chart that depends on this one. This chart ignores it.
+# enabled: true
+
 # servers: `braid server` pods, each equivalent to an etcd member.
 # parts: separate pods for placement, stores and proxies, sized independently.
 shape: servers
@@ -20,6 +23,7 @@ servers:
   flags: {}
   #  auto-compaction-retention: 1h
   #  quota-backend-bytes: 16GiB
+  sidecars: []               # containers, as in a pod; they may mount `data` and pods.volumes
 
 placement:
   replicas: 3                # cannot be changed after installation
@@ -28,6 +32,7 @@ placement:
     requests: {cpu: 250m, memory: 256Mi}
     limits: {memory: 512Mi}
   flags: {}
+  sidecars: []
 
 stores:
   replicas: 3                # scaling down drains the removed stores first
@@ -36,6 +41,7 @@ stores:
     requests: {cpu: "1", memory: 2Gi}
     limits: {memory: 4Gi}
   flags: {}
+  sidecars: []
 
 proxies:
   replicas: 2
@@ -43,12 +49,14 @@ proxies:
     requests: {cpu: 500m, memory: 256Mi}
     limits: {memory: 1Gi}
   flags: {}
+  sidecars: []
 
 # The pods of backups, a standby, its promotion, and Helm's hooks.
 jobs:
   resources:
     requests: {cpu: 250m, memory: 256Mi}
     limits: {memory: 2Gi}
+  sidecars: []
 
 # Allow restarts while other pods of the same role are down. Use only for an upgrade that repairs them.
 updateWhileDown: false
@@ -62,13 +70,20 @@ recovery:
 # Spreading of pods with the same role: `required` is a hard constraint, `preferred` is best effort.
 spread: {hosts: required, zones: preferred}
 
+# For all objects of the release, except pods and their disks.
+labels: {}
+
 # For all pods of the release, including those of `jobs`.
 pods:
+  labels: {}
   annotations: {}
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
   serviceAccountName: ""     # an existing account, for example one whose role may access the bucket
+  platformAssignsUser: false # true on OpenShift; otherwise user, group and fsGroup are 2379
+  securityContext: {}        # fields that replace or add to the chart's
+  volumes: []                # for sidecars
 
 # The client service: NAME:2379.
 service: {type: ClusterIP, annotations: {}}
@@ -89,8 +104,9 @@ peerCredentialSecret: ""
 
 # Opens port 2380 only to the pods of this release.
 networkPolicy:
-  enabled: true
+  enabled: null              # true or false; null: on if `from` or `ports` is set, and otherwise an upgrade leaves the policy as it is
   from: []                   # who may reach the client and metrics ports, as in a NetworkPolicy; empty: everyone
+  ports: []                  # further TCP ports for those and the pods, such as a sidecar's, or 15008 for Istio's ambient mode
 
 backup:
   to: ""                     # s3://bucket/prefix, or /backup with a claim; empty disables backups

@@ -8,16 +8,19 @@ metadata:
     app.kubernetes.io/name: braid
     app.kubernetes.io/component: {{ .component }}
     app.kubernetes.io/part-of: {{ include "braid.name" $root }}
+    {{- with include "braid.podLabels" $root }}{{ . | nindent 4 }}{{ end }}
   {{- with $v.pods.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
   restartPolicy: {{ .restart | default "Never" }}
   {{- include "braid.podSettings" $root | nindent 2 }}
+  {{- if or $v.jobs.sidecars (gt (len .steps) 1) }}
+  initContainers:
+  {{- with $v.jobs.sidecars }}{{ include "braid.sidecars" . | trim | nindent 2 }}{{ end }}
+  {{- end }}
   {{- range $i, $args := .steps }}
-  {{- if eq $i 0 }}
-  {{ ternary "containers:" "initContainers:" (eq (len $.steps) 1) }}
-  {{- else if eq (add1 $i) (len $.steps) }}
+  {{- if eq (add1 $i) (len $.steps) }}
   containers:
   {{- end }}
   - name: {{ printf "step-%d" (add1 $i) }}
@@ -57,6 +60,7 @@ spec:
   - name: backup
     persistentVolumeClaim: {claimName: {{ . }}}
   {{- end }}
+  {{- with $v.pods.volumes }}{{ toYaml . | nindent 2 }}{{ end }}
 {{- end }}
 
 {{- /* One such pod that runs `args` until it is stopped, with the volume for backups. */}}

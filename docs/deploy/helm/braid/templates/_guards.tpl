@@ -30,18 +30,14 @@
 {{- if and $isSwitching (hasKey $flags "peer-tls-optional") (ne (toString (get $flags "peer-tls-optional")) "true") }}
 {{- fail (printf "with tls.peers the pods that restart first could not reach the others, which have no TLS yet: remove %s.flags.peer-tls-optional" $kind) }}
 {{- end }}
-{{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace (include "braid.part" (dict "root" $ "role" $role)) }}
-{{- range dig "spec" "template" "spec" "volumes" list $running }}
-{{- if and $hasTLS (eq (dig "secret" "secretName" "" .) $generated) (ne (include "braid.secret.peers" $) $generated) }}
+{{- end }}
+{{- if and $hasTLS (ne (include "braid.secret.peers" .) $generated) (include "braid.mountsGenerated" .) }}
 {{- fail (printf "the pods that restart first could not reach the others, which trust only the generated CA: set tls.peers.secret=%s to keep that, or see docs/operations/helm.md for how to replace it" $generated) }}
 {{- end }}
 {{- end }}
-{{- end }}
-{{- end }}
 
-{{- /* Whether this upgrade turns peer TLS on while some pods run without it. Then the new pods accept both, until the next upgrade. */}}
-{{- define "braid.isSwitching" -}}
-{{- if include "braid.secret.peers" . }}
+{{- /* The specs of the release's pods and of their templates, as a JSON array. */}}
+{{- define "braid.runningSpecs" -}}
 {{- $specs := list }}
 {{- range $role, $kind := dict "server" "StatefulSet" "placement" "StatefulSet" "store" "StatefulSet" "proxy" "Deployment" }}
 {{- with lookup "apps/v1" $kind $.Release.Namespace (include "braid.part" (dict "root" $ "role" $role)) }}
@@ -56,7 +52,13 @@
 {{- $specs = append $specs .spec }}
 {{- end }}
 {{- end }}
-{{- range $specs }}
+{{- toJson $specs }}
+{{- end }}
+
+{{- /* Whether this upgrade turns peer TLS on while some pods run without it. Then the new pods accept both, until the next upgrade. */}}
+{{- define "braid.isSwitching" -}}
+{{- if include "braid.secret.peers" . }}
+{{- range include "braid.runningSpecs" . | fromJsonArray }}
 {{- $args := list }}
 {{- range .containers }}{{ $args = concat $args (.args | default list) }}{{ end }}
 {{- if not (has "--peer-cert-file=/tls/peers/tls.crt" $args) }}yes{{ end }}
@@ -64,15 +66,10 @@
 {{- end }}
 {{- end }}
 
-{{- /* Whether somebody else's NetworkPolicy may restrict this release's pods. Policies add up, so the chart's own would open their client port. */}}
-{{- define "braid.hasOtherPolicy" -}}
-{{- $own := include "braid.selector" . | fromYaml }}
-{{- range (lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace "").items }}
-{{- $selects := and (ne .metadata.name (printf "%s-peers" (include "braid.name" $))) (has "Ingress" .spec.policyTypes) }}
-{{- range $label, $value := omit (dig "podSelector" "matchLabels" dict .spec) "app.kubernetes.io/component" }}
-{{- $selects = and $selects (eq (get $own $label | toString) $value) }}
-{{- end }}
-{{- if $selects }}yes{{ end }}
+{{- /* Whether pods of the release use the generated certificate. */}}
+{{- define "braid.mountsGenerated" -}}
+{{- range include "braid.runningSpecs" . | fromJsonArray }}
+{{- range .volumes }}{{ if eq (dig "secret" "secretName" "" .) (include "braid.secret.generated" $) }}yes{{ end }}{{ end }}
 {{- end }}
 {{- end }}
 

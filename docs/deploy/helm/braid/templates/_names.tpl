@@ -19,6 +19,21 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+{{- with .Values.labels }}
+{{ include "braid.addedLabels" (list . "labels" (list "app.kubernetes.io/version" "app.kubernetes.io/managed-by" "helm.sh/chart")) }}
+{{- end }}
+{{- end }}
+
+{{- define "braid.podLabels" -}}
+{{- with .Values.pods.labels }}{{ include "braid.addedLabels" (list . "pods.labels" (list "app.kubernetes.io/part-of")) }}{{ end }}
+{{- end }}
+
+{{- /* Labels from the values: a list of the labels, the value's name, and the keys that the chart sets there besides those of selectors. */}}
+{{- define "braid.addedLabels" -}}
+{{- range concat (index . 2) (list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component") }}
+{{- if hasKey (first $) . }}{{ fail (printf "the chart sets the label %s itself: remove it from %s" . (index $ 1)) }}{{ end }}
+{{- end }}
+{{- toYaml (first .) }}
 {{- end }}
 
 {{- define "braid.image" -}}

@@ -37,12 +37,19 @@ capabilities: {drop: [ALL]}
 {{- end }}
 
 {{- define "braid.user" -}}
-runAsNonRoot: true
-runAsUser: 2379
-runAsGroup: 2379
-fsGroup: 2379
-fsGroupChangePolicy: OnRootMismatch
-seccompProfile: {type: RuntimeDefault}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not .Values.pods.platformAssignsUser }}
+{{- $context = merge $context (dict "runAsUser" 2379 "runAsGroup" 2379 "fsGroup" 2379) }}
+{{- end }}
+{{- range $field, $value := .Values.pods.securityContext }}{{ $_ := set $context $field $value }}{{ end }}
+{{- toYaml $context }}
+{{- end }}
+
+{{- /* Sidecars are init containers that keep running. So they start before braid, stop after it, and let a job complete. */}}
+{{- define "braid.sidecars" -}}
+{{- range . }}
+- {{ merge (dict "restartPolicy" "Always") . | toYaml | indent 2 | trim }}
+{{- end }}
 {{- end }}
 
 {{- /* The part of a pod's spec that all pods of the chart share. */}}
@@ -102,7 +109,9 @@ preferredDuringSchedulingIgnoredDuringExecution:
 {{- $credential := ternary ($v.peerCredentialSecret | default "") "" (has .role (list "store" "proxy")) }}
 {{- $keeps := ne .role "proxy" -}}
 metadata:
-  labels: {{- include "braid.kin" . | nindent 4 }}
+  labels:
+    {{- include "braid.kin" . | nindent 4 }}
+    {{- with include "braid.podLabels" $root }}{{ . | nindent 4 }}{{ end }}
   {{- with $v.pods.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -117,6 +126,9 @@ spec:
     whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" (eq $v.spread.zones "required") }}
     labelSelector:
       matchLabels: {{- include "braid.kin" . | nindent 8 }}
+  {{- with .of.sidecars }}
+  initContainers: {{- include "braid.sidecars" . | trim | nindent 2 }}
+  {{- end }}
   containers:
   - name: braid
     image: {{ include "braid.image" $root }}
@@ -213,6 +225,7 @@ spec:
   - name: peer-credential
     secret: {secretName: {{ . }}}
   {{- end }}
+  {{- with $v.pods.volumes }}{{ toYaml . | nindent 2 }}{{ end }}
 {{- end }}
 
 {{- /* Processes that keep something, each with a name and a disk of its own. */}}

@@ -25,6 +25,10 @@ spec:
   concurrencyPolicy: Forbid
   successfulJobsHistoryLimit: 1
   jobTemplate:
+    {{- with $.Values.labels }}
+    metadata:
+      labels: {{- toYaml . | nindent 8 }}
+    {{- end }}
     spec:
       # A retry resumes the interrupted backup, except with --full, which starts again.
       backoffLimit: 3

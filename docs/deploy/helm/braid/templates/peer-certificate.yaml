@@ -3,6 +3,9 @@
 {{- if and (not .Values.tls.peers.secret) (eq (include "braid.secret.peers" .) $name) }}
 {{- $data := (lookup "v1" "Secret" .Release.Namespace $name).data }}
 {{- if not $data }}
+{{- if include "braid.mountsGenerated" . }}
+{{- fail (printf "the secret %s is gone, and pods that restart with a new one could not reach the others: restore it with `helm -n %s get manifest %s | kubectl -n %s create -f -`" $name .Release.Namespace .Release.Name .Release.Namespace) }}
+{{- end }}
 {{- /* Nothing renews it, so it must not expire. */}}
 {{- $days := 36500 }}
 {{- $ca := genCA (printf "%s-peers-ca" (include "braid.name" .)) $days }}

@@ -24,6 +24,9 @@ metadata:
   labels:
     {{- include "braid.labels" . | nindent 4 }}
     app.kubernetes.io/component: peers
+  {{- if include "braid.policy" . }}
+  annotations: {braid/network-policy: {{ include "braid.name" . }}-peers}
+  {{- end }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

@@ -25,6 +25,10 @@ spec:
   # February 31, so that resuming all CronJobs promotes nothing.
   schedule: 0 0 31 2 *
   jobTemplate:
+    {{- with $.Values.labels }}
+    metadata:
+      labels: {{- toYaml . | nindent 8 }}
+    {{- end }}
     spec:
       # A retry resumes the promotion.
       backoffLimit: 3
