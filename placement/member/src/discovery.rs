@@ -50,7 +50,7 @@ pub async fn complete(
                 DiscoverySource::Registry { token } => size(token).await,
                 DiscoverySource::Records { domain, service } => {
                     let name = srv_records::name(domain, service, listed.me().1.has_tls());
-                    Ok(BTreeSet::from_iter(SrvResolver::of_machine()?.services(&name).await?).len())
+                    Ok(BTreeSet::from_iter(SrvResolver::of_machine().await?.services(&name).await?).len())
                 }
             }
         };
@@ -68,7 +68,7 @@ pub async fn complete(
             log_found(listed.with_others(members.into_iter().filter(|member| member != listed.me()).collect()))
         }
         DiscoverySource::Records { domain, service } => {
-            log_found(look_up(&listed, &SrvResolver::of_machine()?, domain, service).await?)
+            log_found(look_up(&listed, &SrvResolver::of_machine().await?, domain, service).await?)
         }
     };
     reject_loopback(&all).await?;

@@ -1,18 +1,32 @@
 //! Looks up SRV records, with the name servers and search domains of `/etc/resolv.conf`. The C library looks up all other records.
+//!
+//! The library parses that file and talks to a server. The order of names and servers is etcd's: the library's own `Resolver` believes
+//! the fastest server, gives up at a refusal, and never asks for a name under `.localhost`.
 
 use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{ResolverConfig, ResolverOpts};
-use hickory_resolver::lookup::Lookup;
+use hickory_resolver::config::{NameServerConfig, ResolverOpts};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::proto::rr::RData;
-use hickory_resolver::system_conf::parse_resolv_conf;
+use hickory_resolver::net::xfer::FirstAnswer as _;
+use hickory_resolver::net::{DnsError, DnsHandle as _, NetError};
+use hickory_resolver::proto::op::{DnsRequestOptions, Query, ResponseCode};
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
+use resolv_conf::{Config, ScopedIp};
+use tokio::net::UdpSocket;
 
 const CONFIG: &str = "/etc/resolv.conf";
+const PORT: u16 = 53;
 
-pub struct SrvResolver(TokioResolver);
+pub struct SrvResolver {
+    config: Config,
+    /// One pool for each name server, in the file's order.
+    servers: Vec<NameServerPool<TokioRuntimeProvider>>,
+}
 
 /// Where a service is, by a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,161 +37,102 @@ pub struct SrvTarget {
 }
 
 impl SrvResolver {
-    pub fn of_machine() -> Result<Self> {
+    pub async fn of_machine() -> Result<Self> {
         let text = match std::fs::read(CONFIG) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.with_context(|| format!("cannot read {CONFIG}"))?,
         };
-        let (config, options) = parse_config(&text)?;
-        Self::new(config, options)
+        Self::new(&String::from_utf8_lossy(&text), PORT).await
     }
 
-    fn new(config: ResolverConfig, options: ResolverOpts) -> Result<Self> {
-        let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        Ok(Self(builder.with_options(options).build()?))
-    }
-
-    /// The records of `name`; none if there are none.
-    pub async fn services(&self, name: &str) -> Result<Vec<SrvTarget>> {
-        // The library reports only its last attempt, so a search domain without records would hide a failure for the name itself.
-        let found = match self.look_up(name).await? {
-            None => self.look_up(&format!("{}.", name.trim_end_matches('.'))).await?,
-            found => found,
-        };
-        let targets = found.iter().flat_map(Lookup::answers).filter_map(|record| match &record.data {
-            // A dot alone says that the service is not there.
-            RData::SRV(srv) if !srv.target.is_root() => {
-                Some(SrvTarget { host: srv.target.to_ascii().trim_end_matches('.').to_owned(), port: srv.port })
-            }
-            _ => None,
-        });
-        Ok(targets.collect())
-    }
-
-    async fn look_up(&self, name: &str) -> Result<Option<Lookup>> {
-        match self.0.srv_lookup(name).await {
-            Err(error) if error.is_no_records_found() => Ok(None),
-            found => found.map(Some).with_context(|| format!("cannot look up {name} at the name servers of {CONFIG}")),
+    /// As for etcd and the C library, unknown words in `text` are ignored, and a text that lists no name server means this machine.
+    async fn new(text: &str, port: u16) -> Result<Self> {
+        let config = Config::parse_with_errors(text.as_bytes()).0;
+        let mut options = ResolverOpts::default();
+        options.timeout = Duration::from_secs(config.timeout.max(1).into());
+        // The library's own choice of a port drops the interface of a link-local address.
+        options.os_port_selection = true;
+        let (context, mut servers) = (Arc::new(PoolContext::new(options, TlsConfig::new()?)), Vec::new());
+        for ip in config.get_nameservers_or_local() {
+            let bind_addr = link_local_source(&ip).await;
+            let mut server =
+                if config.use_vc { NameServerConfig::tcp } else { NameServerConfig::udp_and_tcp }(ip.into());
+            server
+                .connections
+                .iter_mut()
+                .for_each(|connection| (connection.port, connection.bind_addr) = (port, bind_addr));
+            servers.push(NameServerPool::from_config([server], Arc::clone(&context), TokioRuntimeProvider::default()));
         }
+        Ok(Self { config, servers })
+    }
+
+    /// The records of `name`; none if there are none. A failure counts only if no search domain has records.
+    pub async fn services(&self, name: &str) -> Result<Vec<SrvTarget>> {
+        Name::from_str_relaxed(name)
+            .with_context(|| format!("{name} is no valid domain name: correct --discovery-srv"))?;
+        let mut nothing = Ok(Vec::new());
+        for name in self.full_names(name) {
+            match self.look_up(&name).await {
+                Ok(targets) if targets.is_empty() => {}
+                Ok(targets) => return Ok(targets),
+                failed => {
+                    nothing = nothing
+                        .and(failed.with_context(|| format!("cannot look up {name} at the name servers of {CONFIG}")))
+                }
+            }
+        }
+        nothing
+    }
+
+    /// `name` itself and in each search domain, in the order to try them. A domain that yields no valid name is skipped.
+    fn full_names(&self, name: &str) -> Vec<Name> {
+        let mut domains: Vec<String> = self.config.get_last_search_or_domain().cloned().collect();
+        if domains.is_empty() {
+            domains.extend(self.config.get_system_domain());
+        }
+        let has_enough_dots = name.matches('.').count() >= self.config.ndots as usize;
+        let mut names: Vec<String> = domains.iter().map(|domain| format!("{name}.{domain}")).collect();
+        names.insert(if has_enough_dots { 0 } else { names.len() }, name.to_owned());
+        // A name that ends with a dot is complete: with a domain it has an empty label.
+        names.iter().filter_map(|name| Name::from_str_relaxed(name).ok()?.append_domain(&Name::root()).ok()).collect()
+    }
+
+    /// Asks one server after the other, until one knows whether `name` has records.
+    async fn look_up(&self, name: &Name) -> Result<Vec<SrvTarget>, NetError> {
+        let mut last = Ok(Vec::new());
+        for server in (0..self.config.attempts.max(1)).flat_map(|_| &self.servers) {
+            let query = Query::query(name.clone(), RecordType::SRV);
+            last = match server.lookup(query, DnsRequestOptions::default()).first_answer().await {
+                Ok(response) => return Ok(response.answers.iter().filter_map(target).collect()),
+                Err(NetError::Dns(DnsError::NoRecordsFound(none))) => match (none.response_code, none.soa) {
+                    // A server that does not resolve names for others only refers to the next one.
+                    (ResponseCode::NoError, None) => Ok(Vec::new()),
+                    _ => return Ok(Vec::new()),
+                },
+                Err(error) => Err(error),
+            };
+        }
+        last
     }
 }
 
-/// As for etcd and the C library, a file that lists no name server means this machine.
-fn parse_config(text: &[u8]) -> Result<(ResolverConfig, ResolverOpts)> {
-    let on_this_machine = |_| parse_resolv_conf([text, b"\nnameserver 127.0.0.1\nnameserver ::1\n"].concat());
-    parse_resolv_conf(text).or_else(on_this_machine).with_context(|| format!("cannot use {CONFIG}"))
+fn target(record: &Record) -> Option<SrvTarget> {
+    let RData::SRV(srv) = &record.data else { return None };
+    let host = srv.target.to_ascii().trim_end_matches('.').to_owned();
+    // A dot alone says that the service is not there.
+    (!host.is_empty()).then_some(SrvTarget { host, port: srv.port })
+}
+
+/// This machine's address on the interface of a server such as `fe80::1%eth0`. The library takes no interface with a server's address.
+/// Without a source, the query fails, and the next server is asked.
+async fn link_local_source(server: &ScopedIp) -> Option<SocketAddr> {
+    let ScopedIp::V6(_, Some(_)) = server else { return None };
+    let socket = UdpSocket::bind("[::]:0").await.ok()?;
+    socket.connect((server.to_string(), PORT)).await.ok()?;
+    let mut source = socket.local_addr().ok()?;
+    source.set_port(0);
+    Some(source)
 }
 
 #[cfg(test)]
-pub mod tests {
-    use std::collections::BTreeMap;
-    use std::sync::Arc;
-
-    use hickory_resolver::proto::op::{Message, ResponseCode};
-    use hickory_resolver::proto::rr::rdata::SRV;
-    use hickory_resolver::proto::rr::{Name, Record};
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::{TcpListener, UdpSocket};
-
-    use super::*;
-
-    /// Records by their name. The server fails for a name with an empty list.
-    pub type Zone = BTreeMap<String, Vec<SrvTarget>>;
-
-    /// What a DNS server with these records answers; `room`: bytes that its answer may have.
-    fn answer(zone: &Zone, question: &[u8], room: usize) -> Vec<u8> {
-        let mut reply = Message::from_vec(question).expect("a question").into_response();
-        let name = reply.queries[0].name().clone();
-        match zone.get(name.to_ascii().trim_end_matches('.')) {
-            Some(services) if services.is_empty() => reply.metadata.response_code = ResponseCode::ServFail,
-            Some(services) => reply.answers.extend(services.iter().map(|SrvTarget { host, port }| {
-                let target = Name::from_ascii(format!("{host}.")).expect("a name");
-                Record::from_rdata(name.clone(), 60, RData::SRV(SRV::new(0, 0, *port, target)))
-            })),
-            None => reply.metadata.response_code = ResponseCode::NXDomain,
-        }
-        let whole = reply.to_vec().expect("an answer");
-        if whole.len() <= room { whole } else { reply.truncate().to_vec().expect("an answer") }
-    }
-
-    /// One port for both protocols. A port that is free for one of them may be in use for the other.
-    async fn same_port() -> (UdpSocket, TcpListener) {
-        for _ in 0..100 {
-            let streams = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            match UdpSocket::bind(streams.local_addr().expect("it is bound")).await {
-                Ok(packets) => return (packets, streams),
-                Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
-            }
-        }
-        panic!("no port is free for both TCP and UDP");
-    }
-
-    /// A DNS server on this machine, and a resolver that asks nobody else. It lives as long as the test.
-    pub async fn serving(zone: Zone, config: &str) -> SrvResolver {
-        let (packets, streams) = same_port().await;
-        let server = packets.local_addr().expect("it is bound");
-        let zone = Arc::new(zone);
-        let same = Arc::clone(&zone);
-        tokio::spawn(async move {
-            let mut packet = [0; 512];
-            while let Ok((length, from)) = packets.recv_from(&mut packet).await {
-                packets.send_to(&answer(&zone, &packet[..length], 512), from).await.expect("it is sent");
-            }
-        });
-        tokio::spawn(async move {
-            while let Ok((mut stream, _)) = streams.accept().await {
-                let mut question = vec![0; stream.read_u16().await.expect("a length").into()];
-                stream.read_exact(&mut question).await.expect("a question");
-                let answer = answer(&same, &question, usize::MAX);
-                stream.write_u16(answer.len() as u16).await.expect("it is sent");
-                stream.write_all(&answer).await.expect("it is sent");
-            }
-        });
-        let (mut config, options) = parse_config(config.as_bytes()).expect("a configuration");
-        config.name_servers.truncate(1);
-        config.name_servers[0].ip = server.ip();
-        config.name_servers[0].connections.iter_mut().for_each(|connection| connection.port = server.port());
-        SrvResolver::new(config, options).expect("a resolver")
-    }
-
-    fn services(count: u16) -> Vec<SrvTarget> {
-        (1..=count).map(|port| SrvTarget { host: format!("host-{port}.example.com"), port }).collect()
-    }
-
-    #[tokio::test]
-    async fn records_are_found_however_many_there_are() {
-        let zone =
-            [("_few._tcp.example.com".to_owned(), services(3)), ("_many._tcp.example.com".to_owned(), services(40))];
-        let resolver = serving(zone.into(), "").await;
-        for (name, count) in [("few", 3), ("many", 40), ("no", 0)] {
-            let found = resolver.services(&format!("_{name}._tcp.example.com")).await.expect("it is answered");
-            assert_eq!(found, services(count), "{name}");
-        }
-    }
-
-    #[tokio::test]
-    async fn short_names_are_looked_up_in_the_machines_domains() {
-        let zone = [("_a._tcp.etcd.default.svc.cluster.local".to_owned(), services(1))];
-        let resolver = serving(zone.into(), "search other.local default.svc.cluster.local\noptions ndots:5").await;
-        assert_eq!(resolver.services("_a._tcp.etcd").await.expect("it is answered"), services(1));
-        assert_eq!(resolver.services("_a._tcp.etcd.").await.expect("it is answered"), []);
-    }
-
-    #[test]
-    fn unknown_lines_are_ignored_and_the_default_server_is_this_machine() {
-        let first_server = |text: &str| parse_config(text.as_bytes()).expect(text).0.name_servers[0].ip.to_string();
-        assert_eq!(
-            first_server("options no-such:1\nwords\nnameserver words\nnameserver 192.0.2.1 # a router"),
-            "192.0.2.1"
-        );
-        assert_eq!(["", "options ndots:5"].map(first_server), ["127.0.0.1", "127.0.0.1"]);
-    }
-
-    #[tokio::test]
-    async fn a_failure_of_the_server_is_an_error() {
-        let resolver =
-            serving([("_a._tcp.x".to_owned(), Vec::new())].into(), "search example.com\noptions attempts:1").await;
-        let failed = format!("{:#}", resolver.services("_a._tcp.x").await.expect_err("nobody knows"));
-        assert!(failed.starts_with("cannot look up _a._tcp.x. at the name servers of /etc/resolv.conf: "), "{failed}");
-    }
-}
+pub mod tests;

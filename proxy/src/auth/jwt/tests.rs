@@ -3,6 +3,8 @@
 use base64::engine::general_purpose::STANDARD;
 use braid_proto::cluster_version::Release;
 use braid_tls::CertificateAuthority;
+use der::Decode as _;
+use der::asn1::AnyRef;
 
 use super::*;
 
