@@ -264,17 +264,19 @@ impl Security {
         self.clients.iter().chain(&self.peers)
     }
 
-    /// Reports when the certificates expire, in the metrics and in the process's health, which announced host they do not name, and which
-    /// guards the process lacks or has inherited.
+    /// Reports in the metrics when the certificates expire. Reports in the process's health which of them is overdue, which announced host
+    /// they do not name, and which guards the process lacks or has inherited.
     fn report_certificates(&self) {
         let loaded: Vec<LoadedCertFile> = self.all().flat_map(|credentials| credentials.loaded()).collect();
-        for LoadedCertFile { file, ends } in &loaded {
-            metrics::gauge!("braid_certificate_expiry_timestamp_seconds", "file" => file.to_string()).set(*ends as f64);
+        for (file, valid) in loaded.iter().map(|loaded| (loaded.file.to_string(), loaded.first_to_end())) {
+            metrics::gauge!("braid_certificate_expiry_timestamp_seconds", "file" => file.clone()).set(valid.end as f64);
+            metrics::gauge!("braid_certificate_lifetime_seconds", "file" => file).set((valid.end - valid.start) as f64);
         }
-        let first = loaded.into_iter().min_by_key(|loaded| loaded.ends);
-        let first = first.map(|LoadedCertFile { file, ends }| (file.to_string(), ends));
-        // A process without certificates reports its ineffective lists too.
-        let first = first.or_else(|| (!self.ineffective.is_empty()).then(|| (String::new(), i64::MAX)));
+        let now = i64::try_from(world::unix_ms() / 1_000).unwrap_or(i64::MAX);
+        let first = loaded.iter().filter_map(|loaded| Some((loaded.overdue_end(now)?, loaded.file.to_string()))).min();
+        // The status also carries the unnamed host and the guards.
+        let has_status = !loaded.is_empty() || !self.ineffective.is_empty();
+        let first = first.or_else(|| has_status.then(|| (i64::MAX, String::new())));
         let clients = self.client_urls.iter().map(|url| (&self.clients, url));
         let (unnamed_host, unnamed_in) = clients
             .chain(self.peer_url.get().map(|url| (&self.peers, url)))
@@ -285,7 +287,7 @@ impl Security {
             .unwrap_or_default();
         let mut guards = self.guards(false);
         guards.lists.retain(|guard| guard.is_inherited);
-        cert_expiry::set_first_to_expire(first.map(|(file, ends)| CertificateStatus {
+        cert_expiry::set_first_to_expire(first.map(|(ends, file)| CertificateStatus {
             file,
             ends,
             unnamed_host,

@@ -7,7 +7,7 @@ use crate::pb::CertificateStatus;
 
 static FIRST: Mutex<Option<CertificateStatus>> = Mutex::new(None);
 
-/// Sets the certificate that expires first; `None`: the process has none.
+/// Sets the overdue certificate that expires first; `None`: the process has no certificates.
 pub fn set_first_to_expire(certificate: Option<CertificateStatus>) {
     *FIRST.lock().unwrap_or_else(PoisonError::into_inner) = certificate;
 }

@@ -175,6 +175,21 @@ tests:
     exp_samples:
     - {labels: '{alertname="BraidCertificateEndsSoon"}', value: 1}
     - {labels: '{alertname="BraidCertificateEndsToday"}', value: 1}
+# A certificate for 24 hours: its last quarter begins after 18 hours, and its last tenth after 21.6 hours.
+- interval: 1m
+  input_series:
+  - {series: 'braid_certificate_expiry_timestamp_seconds{job="braid",instance="n1",file="/tls/a.pem"}', values: '86400x1320'}
+  - {series: 'braid_certificate_lifetime_seconds{job="braid",instance="n1",file="/tls/a.pem"}', values: '86400x1320'}
+  promql_expr_test:
+  - {expr: *firing, eval_time: 18h59m}
+  - expr: *firing
+    eval_time: 21h35m
+    exp_samples: [{labels: '{alertname="BraidCertificateEndsSoon"}', value: 1}]
+  - expr: *firing
+    eval_time: 21h45m
+    exp_samples:
+    - {labels: '{alertname="BraidCertificateEndsSoon"}', value: 1}
+    - {labels: '{alertname="BraidCertificateEndsToday"}', value: 1}
 # A backup falls behind.
 - interval: 1m
   input_series:

@@ -26,6 +26,7 @@ mod issue;
 mod lenient_verifier;
 mod p521;
 pub mod pem;
+pub mod private_key;
 mod reload;
 mod revoked;
 mod rustls_config;

@@ -2,8 +2,6 @@
 //!
 //! Errors contain only texts of this module. A parser's own message can quote the file, which may be a key.
 
-use std::borrow::Cow;
-
 use encoding_rs::UTF_8;
 pub use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -14,7 +12,10 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
 const BEGIN: &str = "-----BEGIN ";
 const PUBLIC_KEY_LABELS: [&str; 3] = ["PUBLIC KEY", "RSA PUBLIC KEY", "CERTIFICATE"];
-const DAMAGED_BLOCK: PemError = PemError::Damaged("it is incomplete or indented, or its lines are joined");
+/// Labels of private keys in formats that cannot be read.
+const OTHER_KEY_LABELS: [&str; 2] = ["ENCRYPTED PRIVATE KEY", "OPENSSH PRIVATE KEY"];
+const DAMAGED_BLOCK: PemError =
+    PemError::Damaged("it is incomplete or indented, its lines are joined, or a comment lacks its #");
 
 /// Why a file does not have the expected contents.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -54,16 +55,22 @@ pub fn revocation_lists(bytes: &[u8]) -> Result<Vec<CertificateRevocationListDer
 /// # Errors
 /// If it has none that can be read.
 pub fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
-    if is_der(bytes)? {
-        return PrivateKeyDer::try_from(bytes.to_vec()).map_err(PemError::Damaged);
-    }
-    let text = text(bytes);
-    PrivateKeyDer::pem_slice_iter(text.as_bytes()).flatten().next().ok_or_else(|| {
+    // As in etcd, the bytes decide the format, whichever kind of key the label names.
+    let der = if is_der(bytes)? { bytes.to_vec() } else { key_block(&text(bytes))?.secret_der().to_vec() };
+    PrivateKeyDer::try_from(der).map_err(|_| PemError::Damaged("it holds no private key"))
+}
+
+fn key_block(text: &str) -> Result<PrivateKeyDer<'static>, PemError> {
+    let is_key = |label: &&str| label.ends_with("PRIVATE KEY") && !OTHER_KEY_LABELS.contains(label);
+    let label = labels(text).find(is_key).unwrap_or("PRIVATE KEY");
+    let renamed = text.replace(&format!("{BEGIN}{label}-"), "-----BEGIN PRIVATE KEY-");
+    let renamed = renamed.replace(&format!("-----END {label}-"), "-----END PRIVATE KEY-");
+    PrivateKeyDer::pem_slice_iter(renamed.as_bytes()).flatten().next().ok_or_else(|| {
         // Older tools mark encryption inside the block, newer ones in its label.
         if text.contains("ENCRYPTED PRIVATE KEY-----") || text.contains("4,ENCRYPTED") {
             return PemError::Locked;
         }
-        missing("private key", &["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"], &text)
+        missing("private key", &[label], text)
     })
 }
 
@@ -120,14 +127,17 @@ fn is_der(bytes: &[u8]) -> Result<bool, PemError> {
     if inner.starts_with(&[2, 1, 3]) { Err(PemError::Pkcs12) } else { Ok(true) }
 }
 
-/// Decodes UTF-8, or the encoding that a byte order mark names.
-fn text(bytes: &[u8]) -> Cow<'_, str> {
-    UTF_8.decode(bytes).0
+/// Decodes UTF-8, or the encoding that a byte order mark names. Drops comments, spaces at the ends of lines, and the byte order marks of
+/// files that were joined.
+fn text(bytes: &[u8]) -> String {
+    let text = UTF_8.decode(bytes).0;
+    let lines = text.split(['\r', '\n']).map(|line| line.trim_start_matches('\u{feff}').trim_end());
+    lines.filter(|line| !line.trim_start().starts_with(['#', ';'])).flat_map(|line| [line, "\n"]).collect()
 }
 
 /// The label of each block that `text` begins, whether or not the block can be read.
 fn labels(text: &str) -> impl Iterator<Item = &str> {
-    text.split(BEGIN).skip(1).filter_map(|block| block.split(['-', '\r', '\n']).next())
+    text.split(BEGIN).skip(1).filter_map(|block| block.split(['-', '\n']).next())
 }
 
 /// Why `text` has no readable block with one of `wanted_labels`.
@@ -190,7 +200,12 @@ mod tests {
         let plain = certificates(pair.certificate.as_bytes()).unwrap();
         let wide: Vec<u8> =
             std::iter::once(0xfeff_u16).chain(pair.certificate.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-        let forms: [Vec<u8>; 7] = [
+        let commented = |mark: &str| format!("{mark} {}\n", pair.certificate.replace('\n', &format!("\n{mark} ")));
+        let forms: [Vec<u8>; 11] = [
+            format!("{}{}{}", commented("#"), pair.certificate, commented(" ;")).into(),
+            format!("# Paste it with its -----BEGIN CERTIFICATE----- line\n{}", pair.certificate).into(),
+            pair.certificate.replace('\n', "\t\n").into(),
+            format!("{}\u{feff}{}", pair.key, pair.certificate).into(),
             pair.certificate.replace('\n', "\r\n").into(),
             format!("\u{feff}{}", pair.certificate).into(),
             format!("subject: a\n\n{}some words\n{}", pair.certificate, pair.key).into(),
@@ -209,6 +224,18 @@ mod tests {
         assert_eq!(public_key(format!("{}{}", pair.key, pair.certificate).as_bytes()).as_ref(), Ok(&public));
         let info = x509_cert::Certificate::from_der(&plain[0]).unwrap().tbs_certificate.subject_public_key_info;
         assert_eq!(public_key(&info.to_der().unwrap()), Ok(public), "a public key as DER");
+    }
+
+    #[test]
+    fn the_format_of_a_key_does_not_depend_on_its_label() {
+        let pair = CertificateAuthority::new("test").unwrap().certificate("a", &[], 1).unwrap();
+        for kind in ["EC", "RSA", "ECDSA", "Ed25519"] {
+            let file = pair.key.replace("PRIVATE", &format!("{kind} PRIVATE"));
+            assert_eq!(key(file.as_bytes()), key(pair.key.as_bytes()), "{kind}");
+        }
+        assert!(matches!(key(pair.key.as_bytes()), Ok(PrivateKeyDer::Pkcs8(_))));
+        let other = pair.certificate.replace("CERTIFICATE", "PRIVATE KEY");
+        assert_eq!(key(other.as_bytes()), Err(PemError::Damaged("it holds no private key")));
     }
 
     #[test]

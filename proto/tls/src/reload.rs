@@ -9,6 +9,7 @@
 //!
 //! Where the settings have no list of names or of revoked certificates, [`TlsCredentials::inherit`] supplies that of another process.
 
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -46,9 +47,9 @@ pub enum LoadError {
     /// It does not have the expected contents.
     #[error("{file}: {error}")]
     Content { file: TlsFile, error: PemError },
-    /// braid does not support this kind of key.
-    #[error("{file}: unsupported key type; use RSA, ECDSA on P-256, P-384 or P-521, or Ed25519")]
-    Key { file: TlsFile },
+    /// braid does not support this kind of key, or for RSA its size or exponent.
+    #[error("{file}: {}", rsa.as_deref().unwrap_or("unsupported key type; use RSA, ECDSA on P-256, P-384 or P-521, or Ed25519"))]
+    Key { file: TlsFile, rsa: Option<String> },
     /// Certificate and key do not belong together.
     #[error("{key}: the key does not match {certificate}, whose first certificate must be the process's own")]
     Apart { certificate: TlsFile, key: TlsFile },
@@ -78,12 +79,27 @@ impl From<rustls::Error> for LoadError {
     }
 }
 
-/// A file that was read, and when its certificates expire.
+/// A file that was read, and when its certificates are valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadedCertFile {
     pub file: TlsFile,
-    /// Seconds since 1970.
-    pub ends: i64,
+    /// For each certificate that the process depends on, in seconds since 1970.
+    pub validities: Vec<Range<i64>>,
+}
+
+impl LoadedCertFile {
+    /// The validity of the certificate that expires first.
+    pub fn first_to_end(&self) -> Range<i64> {
+        self.validities.iter().min_by_key(|validity| validity.end).cloned().unwrap_or(0..i64::MAX)
+    }
+
+    /// The first expiry among the certificates that have at most a quarter of their lifetime left. Tools that issue certificates for days
+    /// or hours renew them before that.
+    pub fn overdue_end(&self, now: i64) -> Option<i64> {
+        let overdue =
+            self.validities.iter().filter(|validity| validity.end - now <= (validity.end - validity.start) / 4);
+        overdue.map(|validity| validity.end).min()
+    }
 }
 
 /// The lists that new connections are checked against.
@@ -399,7 +415,7 @@ mod tests {
     }
 
     fn days_left(credentials: &TlsCredentials) -> i64 {
-        let ends = credentials.loaded().into_iter().map(|loaded| loaded.ends).min().unwrap();
+        let ends = credentials.loaded().into_iter().map(|loaded| loaded.first_to_end().end).min().unwrap();
         (ends - now() + 60) / 86_400
     }
 
@@ -496,6 +512,48 @@ mod tests {
         write(&dir, &pair("me"));
         fs::write(dir.path().join("ca"), "words").unwrap();
         assert!(refusal().contains("ca: it contains no certificate"), "{}", refusal());
+    }
+
+    #[test]
+    fn a_certificate_is_overdue_in_the_last_quarter_of_its_lifetime() {
+        let authority = CertificateAuthority::new("authority").unwrap();
+        let (dir, settings) = folder(&authority);
+        let own = authority.certificate("me", &[], 8).unwrap();
+        write(&dir, &CertAndKey { certificate: format!("{}{}", own.certificate, authority.pair().certificate), ..own });
+        let [own, ca] = &TlsCredentials::load(settings).unwrap().loaded()[..] else { panic!("two files") };
+        let overdue_after = |file: &LoadedCertFile, days: i64| file.overdue_end(now() + days * 86_400);
+        let end = Some(own.first_to_end().end);
+        assert_eq!([0, 5, 6, 9].map(|days| overdue_after(own, days)), [None, None, end, end]);
+        assert_eq!([2_700, 2_800].map(|days| overdue_after(ca, days)), [None, Some(ca.first_to_end().end)]);
+        let chain = LoadedCertFile { validities: vec![90..110, 0..120], ..own.clone() };
+        assert_eq!(chain.overdue_end(100), Some(120), "a short-lived certificate does not hide its issuer");
+    }
+
+    #[test]
+    fn keys_that_etcd_reads_load_or_the_cause_is_named() {
+        let refusal = |certificate: &str, key: &str| {
+            let path = |name: &str| format!("{}/tests/keys/{name}", env!("CARGO_MANIFEST_DIR")).into();
+            let [certificate, key] = [certificate, key].map(|name| TlsFile { flag: "--file", path: path(name) });
+            let settings = TlsSettings { identity: TlsIdentity::Files { certificate, key }, ..TlsSettings::default() };
+            TlsCredentials::load(settings).err().map(|error| error.to_string()).unwrap_or_default()
+        };
+        for (certificate, key) in [
+            ("p256.pem", "p256-no-public.key"),
+            ("p256.pem", "p256-no-public-sec1.key"),
+            ("p256.pem", "p256-compressed.key"),
+            ("p256.pem", "p256-unpadded.key"),
+            ("p384.pem", "p384-no-public.key"),
+        ] {
+            assert_eq!(refusal(certificate, key), "", "{key}");
+        }
+        for (certificate, key, cause) in [
+            ("p384.pem", "p256-no-public.key", "the key does not match"),
+            ("p256.pem", "p384-no-public.key", "the key does not match"),
+            ("rsa-1024.pem", "rsa-1024.pem", "with 1024 bits and the exponent 65537, is unsupported"),
+            ("rsa-exponent-3.pem", "rsa-exponent-3.pem", "with 2048 bits and the exponent 3, is unsupported"),
+        ] {
+            assert!(refusal(certificate, key).contains(cause), "{key}: {}", refusal(certificate, key));
+        }
     }
 
     #[test]

@@ -12,8 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use braid_proto::cluster_version::{ClusterVersion, Gate};
 use braid_tls::pem::{self, PrivateKeyDer};
-use der::asn1::{AnyRef, BitStringRef};
-use der::{Decode as _, SliceReader, TagNumber, Tagged as _};
+use braid_tls::private_key;
 use ring::rand::SystemRandom;
 use ring::signature::{self as sign, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair, UnparsedPublicKey};
 use ring::{hmac, signature};
@@ -216,25 +215,20 @@ fn read_private(method: SignMethod, key: &[u8]) -> Result<JwtSigningKey, String>
             RsaKeyPair::from_der(der).map(|key| JwtSigningKey::Rsa(key, encoding))
         }
         (SignMethod::Rsa(encoding, _), _) => RsaKeyPair::from_pkcs8(der).map(|key| JwtSigningKey::Rsa(key, encoding)),
-        (SignMethod::Ecdsa(signs, _), PrivateKeyDer::Sec1(_)) => {
-            let incomplete = || wrong(&"it lacks the public key; add it with: openssl pkey -in FILE -out NEW-FILE");
-            let (private, public) = ec_key(der).ok_or_else(incomplete)?;
+        (SignMethod::Ecdsa(signs, _), _) => {
+            let (private, public) =
+                private_key::ec_parts(&key).ok_or_else(|| wrong(&"it does not match the sign-method"))?;
+            let public = public
+                .ok_or_else(|| wrong(&"it lacks the public key; add it with: openssl ec -in FILE -out NEW-FILE"))?;
             EcdsaKeyPair::from_private_key_and_public_key(signs, private, public, &SystemRandom::new())
                 .map(JwtSigningKey::Ecdsa)
         }
-        (SignMethod::Ecdsa(signs, _), _) => {
-            EcdsaKeyPair::from_pkcs8(signs, der, &SystemRandom::new()).map(JwtSigningKey::Ecdsa)
-        }
         _ => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(JwtSigningKey::Ed25519),
     }
-    .map_err(|error| wrong(&format_args!("it does not match the sign-method, or is damaged ({error})")))
-}
-
-/// The private and the public key in an ECPrivateKey. The crate `sec1` would reject a key that spells out its curve.
-fn ec_key(key: &[u8]) -> Option<(&[u8], &[u8])> {
-    let fields = Vec::<AnyRef<'_>>::decode(&mut SliceReader::new(key).ok()?).ok()?;
-    let public = fields.iter().find(|field| field.tag() == TagNumber::N1.context_specific(true))?;
-    Some((fields.get(1)?.value(), BitStringRef::from_der(public.value()).ok()?.as_bytes()?))
+    .map_err(|error| match private_key::rsa_refusal(&key).filter(|_| matches!(method, SignMethod::Rsa(..))) {
+        Some(why) => wrong(&why),
+        None => wrong(&format_args!("it does not match the sign-method, or is damaged ({error})")),
+    })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use braid_loadtest::process::{ChildProcess, free_port};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -141,17 +142,17 @@ async fn only_good_certificates_are_served_and_new_ones_are_taken_at_once() {
     wait_for("the log to say it", || cluster.log(0).contains("failed to reload certificates").then_some(()));
     assert!(web("--http1.1").contains("true"), "the old one is in force");
     files.sign("n1", 12);
-    wait_for("the end of the certificate to be told", || {
-        let flags: Vec<&str> = alice.iter().map(String::as_str).collect();
-        let health = run(&[&["admin", "--endpoints", url], &flags[..], &["health"]].concat());
-        let said = String::from_utf8_lossy(&health.stdout).into_owned();
-        said.contains("expires in 11 days").then_some(())
+    let metrics = || curl(&["--cacert", &shown[0], "--cert", &shown[1], "--key", &shown[2], &format!("{url}/metrics")]);
+    wait_for("the metrics to show the new certificate", || {
+        let is_lifetime = |line: &&str| line.starts_with("braid_certificate_lifetime_seconds{file=\"--cert-file ");
+        let seconds: u64 = metrics().lines().find(is_lifetime)?.rsplit(' ').next()?.parse().ok()?;
+        (seconds / 86_400 == 12).then_some(())
     });
     let put = PutRequest { key: "a".into(), value: "2".into(), ..Default::default() };
     client.put(put).await.expect("the connection from before goes on");
     let got = output(&mut etcdctl(url, &alice, &["get", "a", "--print-value-only"]), b"");
     assert_eq!(got.stdout, b"2\n", "{}", String::from_utf8_lossy(&got.stderr));
-    let pages = curl(&["--cacert", &shown[0], "--cert", &shown[1], "--key", &shown[2], &format!("{url}/metrics")]);
+    let pages = metrics();
     assert!(pages.contains("braid_certificate_expiry_timestamp_seconds{file=\"--cert-file "), "{pages}");
 
     // With users the name in a certificate says who asks, unless a password does.
@@ -191,6 +192,40 @@ async fn only_good_certificates_are_served_and_new_ones_are_taken_at_once() {
     assert!(post("range", "Accept: */*").contains(r#""value":"Mw==""#), "{}", post("range", "Accept: */*"));
     assert!(post("put", "Accept: */*").contains("permission denied"));
     assert!(post("range", "Origin: http://a.example").contains("user name is empty"));
+}
+
+#[test]
+fn health_warns_of_a_short_lived_certificate_only_in_its_last_quarter() {
+    let (_turn, files) = (acquire_permit(), CertificateDir::new());
+    let key = rcgen::KeyPair::generate().unwrap();
+    fs::write(files.path("key"), key.serialize_pem()).unwrap();
+    let issue_for_a_week = |days_ago: u64| {
+        let mut certificate = rcgen::CertificateParams::new([HOST.to_owned()]).unwrap();
+        certificate.not_before = (SystemTime::now() - Duration::from_secs(days_ago * 86_400)).into();
+        certificate.not_after = certificate.not_before + Duration::from_secs(7 * 86_400);
+        fs::write(files.path("week"), certificate.self_signed(&key).unwrap().pem()).unwrap();
+    };
+    issue_for_a_week(6);
+    let [url, secure] =
+        ["http", "https"].map(|scheme| format!("{scheme}://{HOST}:{}", free_port().expect("a free port")));
+    let mut args = texts(&["dev", "--quota-backend-bytes", "1GiB", "--listen-client-urls", &format!("{url},{secure}")]);
+    args.extend(texts(&[
+        "--data-dir",
+        &files.path("data"),
+        "--cert-file",
+        &files.path("week"),
+        "--key-file",
+        &files.path("key"),
+    ]));
+    let mut process = ChildProcess::start(spec(files.dir.path(), "dev", args)).expect("the program starts");
+    let mut health = || {
+        must_run(&mut process);
+        let output = run(&["admin", "--endpoints", &url, "health"]);
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    wait_for("a warning", || health().1.contains("expires in less than a day").then_some(()));
+    issue_for_a_week(5);
+    wait_for("the cluster to be healthy", || health().0.then_some(()));
 }
 
 #[test]

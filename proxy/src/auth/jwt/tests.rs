@@ -135,6 +135,10 @@ fn what_is_missing_is_named() {
     let locked = pem_of("ENCRYPTED PRIVATE KEY", &[0]);
     assert!(refused("RS256", Some(&locked)).contains("decrypt it: openssl pkey"));
     assert!(refused("ES256", Some(RSA)).starts_with("priv-key cannot be used"));
+    let bare = include_bytes!("../../../../proto/tls/tests/keys/p256-no-public.key");
+    assert!(refused("ES256", Some(bare)).contains("it lacks the public key; add it with: openssl ec"));
+    let small = include_bytes!("../../../../proto/tls/tests/keys/rsa-1024.pem");
+    assert!(refused("RS256", Some(small)).contains("with 1024 bits"));
 }
 
 #[test]

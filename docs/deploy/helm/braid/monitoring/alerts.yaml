@@ -87,14 +87,14 @@ groups:
       summary: "Watches at {{ $labels.instance }} have been stalled for {{ $value | humanizeDuration }}"
       runbook_url: docs/operations/alerts.md#braidwatchesheldback
   - alert: BraidCertificateEndsSoon
-    expr: "braid_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} - time() < 14 * 86400"
+    expr: "braid_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} - time() < 14 * 86400 unless braid_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} - time() > braid_certificate_lifetime_seconds{job=~\".*braid.*\"} / 4"
     for: 1h
     labels: {severity: warning}
     annotations:
       summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
       runbook_url: docs/operations/alerts.md#braidcertificateendssoon
   - alert: BraidCertificateEndsToday
-    expr: "braid_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} - time() < 86400"
+    expr: "braid_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} - time() < 86400 unless braid_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} - time() > braid_certificate_lifetime_seconds{job=~\".*braid.*\"} / 10"
     for: 5m
     labels: {severity: critical}
     annotations:

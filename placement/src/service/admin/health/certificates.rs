@@ -5,7 +5,8 @@ use braid_world::world;
 
 use super::{ClusterView, HealthFindings, Kind, processes};
 
-/// A certificate that expires within this many seconds is reported. `braid_tls` renews generated ones earlier.
+/// A certificate that expires within this many seconds is reported. `braid_tls` renews generated ones earlier. Processes
+/// tell of a certificate only in the last quarter of its lifetime, so a short-lived one is not reported from its first day.
 const SOON_SECONDS: i64 = 30 * DAY_SECONDS;
 const DAY_SECONDS: i64 = 86_400;
 
