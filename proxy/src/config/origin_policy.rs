@@ -7,7 +7,8 @@
 use std::net::IpAddr;
 
 use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN,
+    ACCEPT_LANGUAGE, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST,
+    ORIGIN, UPGRADE, USER_AGENT,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use tonic::body::Body;
@@ -64,6 +65,7 @@ impl OriginPolicy {
     /// would be carried out.
     pub fn rejects_page<B>(&self, pages: BrowserAccess, request: &Request<B>) -> Option<&'static str> {
         let why = match pages {
+            _ if is_programs_websocket(request.headers()) => return None,
             BrowserAccess::Own => NOT_OWN,
             BrowserAccess::Allowed if self.allowed_origin(pages, request.headers()).is_none() => NOT_ALLOWED,
             BrowserAccess::Allowed | BrowserAccess::Rejected | BrowserAccess::Read | BrowserAccess::Opened => {
@@ -108,6 +110,15 @@ pub fn allow(reader: Option<HeaderValue>, headers: &mut HeaderMap) {
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, reader);
     headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("accept, content-type, authorization"));
+}
+
+/// Whether a program other than a browser opens a WebSocket. Many libraries send `Origin` for that, with any value. A page can neither
+/// change the headers of a WebSocket, nor send `Upgrade` in another request. The languages reveal a browser that hides its name.
+fn is_programs_websocket(headers: &HeaderMap) -> bool {
+    let has_browsers_name = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
+    let is_browser =
+        has_browsers_name || headers.contains_key(ACCEPT_LANGUAGE) || headers.contains_key("sec-fetch-site");
+    !is_browser && headers.get(UPGRADE).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 /// Whether the request comes from a page of another server. Programs other than browsers send no such headers.
@@ -209,6 +220,27 @@ mod tests {
         assert_eq!(refusal(&default, "https://b.example", "b.example"), [None; 2], "its certificate has the name");
         for named in [policy(&["http://b.example"], &[]), policy(&[], &["b.example"])] {
             assert_eq!(refusal(&named, "http://b.example", "b.example"), [None; 2]);
+        }
+    }
+
+    #[test]
+    fn programs_open_websockets_with_any_origin_and_pages_do_not() {
+        let upgrade = ("upgrade", "WebSocket");
+        for origin in ["http://etcd:2379", "http://etcd", "etcd:2379", "http://localhost/", "null"] {
+            let is_served = |headers: &[(&str, &str)]| {
+                let request = Request::builder().header(HOST, "etcd:2379").header(ORIGIN, origin);
+                let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+                OriginPolicy::default()
+                    .rejects_page(BrowserAccess::Allowed, &request.body(()).expect("a request"))
+                    .is_none()
+            };
+            assert!(is_served(&[upgrade]) && is_served(&[upgrade, ("user-agent", "Go-http-client/1.1")]), "{origin}");
+            for of_browser in
+                [("user-agent", "Mozilla/5.0"), ("accept-language", "en"), ("sec-fetch-site", "cross-site")]
+            {
+                assert!(!is_served(&[upgrade, of_browser]), "{origin} {of_browser:?}");
+            }
+            assert!(!is_served(&[("user-agent", "set by a page's fetch")]), "{origin}");
         }
     }
 

@@ -19,10 +19,12 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 struct Socket(WebSocketStream<TcpStream>);
 
 impl Socket {
-    async fn open(cluster: &TestCluster, path: &str, header: (&'static str, &'static str)) -> Result<Self, Error> {
+    async fn open(cluster: &TestCluster, path: &str, headers: &[(&'static str, &'static str)]) -> Result<Self, Error> {
         let address = cluster.endpoints[0].strip_prefix("http://").expect("a URL of ours");
         let mut request = format!("ws://{address}/v3/{path}").into_client_request()?;
-        request.headers_mut().insert(HeaderName::from_static(header.0), HeaderValue::from_static(header.1));
+        for (name, value) in headers {
+            request.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+        }
         let stream = TcpStream::connect(address).await?;
         Ok(Self(client_async(request, stream).await?.0))
     }
@@ -45,11 +47,13 @@ impl Socket {
 #[tokio::test]
 async fn calls_go_through_websockets() {
     let cluster = TestCluster::dev(&["--cors=http://a.example"]);
-    let mut watch = Socket::open(&cluster, "watch", ("origin", "http://a.example")).await.expect("it is open");
+    let browser = ("user-agent", "Mozilla/5.0");
+    let mut watch =
+        Socket::open(&cluster, "watch", &[browser, ("origin", "http://a.example")]).await.expect("it is open");
     watch.send_json(r#"{"create_request":{"key":"Zm9v"}}"#).await;
     assert!(watch.receive().await.contains(r#""created":true"#));
 
-    let mut put = Socket::open(&cluster, "kv/put", ("sec-websocket-protocol", "Bearer, none")).await.expect("open");
+    let mut put = Socket::open(&cluster, "kv/put", &[("sec-websocket-protocol", "Bearer, none")]).await.expect("open");
     // A message may come bit by bit.
     put.send_json(r#"{"key":"Zm9v","#).await;
     put.send_json(r#""value":"YmFy"}"#).await;
@@ -59,14 +63,16 @@ async fn calls_go_through_websockets() {
     let event = watch.receive().await;
     assert!(event.contains(r#""value":"YmFy""#), "{event}");
 
-    let mut wrong = Socket::open(&cluster, "kv/put", ("accept", "*/*")).await.expect("open");
+    let mut wrong = Socket::open(&cluster, "kv/put", &[("origin", "http://etcd:2379")])
+        .await
+        .expect("a program may send any origin");
     wrong.send_json("{}").await;
     assert!(wrong.receive().await.contains("key is not provided"));
 
     for (path, header, status) in
         [("watch", ("origin", "http://evil.example"), 403), ("kv/nothing", ("accept", "*/*"), 404)]
     {
-        match Socket::open(&cluster, path, header).await {
+        match Socket::open(&cluster, path, &[browser, header]).await {
             Err(Error::Http(response)) => assert_eq!(response.status(), status, "{path} {header:?}"),
             other => panic!("{path} {header:?}: open: {}", other.is_ok()),
         }
