@@ -95,6 +95,8 @@ pub struct LastProxyHeartbeat {
     /// The proxy's `--max-txn-ops` and `--max-request-bytes`; 0: unknown.
     pub txn_ops_max: u64,
     pub request_bytes_max: u64,
+    /// The proxy's `--client-cert-auth`; `None`: unknown, or its clients use no TLS.
+    pub client_cert_auth: Option<bool>,
     /// This was its last report: it was told to stop.
     has_stopped: bool,
     at: Instant,
@@ -383,6 +385,7 @@ impl LivenessTracker {
             lacks_users_for: beat.lacks_users_ms.map(Duration::from_millis),
             txn_ops_max: beat.txn_ops_max,
             request_bytes_max: beat.request_bytes_max,
+            client_cert_auth: beat.client_cert_auth,
             has_stopped: beat.has_stopped,
             at: now,
         };

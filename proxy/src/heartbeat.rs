@@ -156,6 +156,11 @@ impl Heartbeater {
             peer_urls: config.peer_urls.clone(),
             txn_ops_max: config.max_txn_ops as u64,
             request_bytes_max: config.max_request_bytes as u64,
+            client_cert_auth: config
+                .client_urls
+                .iter()
+                .any(|url| url.starts_with("https://"))
+                .then_some(config.auth.by_certificate),
             ..Default::default()
         };
         let status = ClusterStatus::new(myself(&request), &config.members, Instant::now());

@@ -115,6 +115,20 @@ fn the_manual_adds_a_store_and_a_proxy_and_no_cluster_port_takes_a_client() {
         let (is_served, said) = manual.run(&format!("{admin} bundle alice.tar.gz"));
         assert!(!is_served && said.contains("the remote side rejected this process's certificate"), "{admin}: {said}");
     }
+    let etcdctl =
+        format!("{:?} --cacert $C/ca.pem --cert $C/alice.pem --key $C/alice-key.pem", crate::api::etcdctl::program());
+    let users = [
+        "user add root:secret",
+        "user grant-role root root",
+        "user add alice --no-password",
+        "user grant-role alice root",
+        "auth enable",
+    ];
+    let changes = users.into_iter().map(|change| (12379, change));
+    for (port, command) in changes.chain([(12379, "put by certificate"), (2379, "put by certificate")]) {
+        let (is_served, said) = manual.run(&format!("{etcdctl} --endpoints https://127.0.0.1:{port} {command}"));
+        assert!(is_served, "{command} at {port}: {said}");
+    }
 }
 
 fn free_tls_url() -> String {

@@ -200,6 +200,12 @@ async fn health_knows_servers_without_users_and_limits_that_differ() {
     group.proxy_beat(ProxyHeartbeatRequest { txn_ops_max: 5_000, ..proxy(member + 50) }).await;
     let notices = group.health().await.notices;
     assert!(notices.iter().any(|notice| notice.text.starts_with("--max-txn-ops is 128 at x")), "{notices:?}");
+    for (client_cert_auth, differs) in [(None, false), (Some(true), false), (Some(false), true)] {
+        group.proxy_beat(ProxyHeartbeatRequest { client_cert_auth: Some(true), ..proxy(member) }).await;
+        group.proxy_beat(ProxyHeartbeatRequest { client_cert_auth, ..proxy(member + 50) }).await;
+        let notices = group.health().await.notices;
+        assert_eq!(notices.iter().any(|notice| notice.text.starts_with("--client-cert-auth is false at x")), differs);
+    }
 }
 
 #[tokio::test(start_paused = true)]

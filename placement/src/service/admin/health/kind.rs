@@ -53,7 +53,8 @@ kinds! {
     ProxyStopped = "proxy_stopped",
     /// A server or proxy cannot load users and roles from placement, and serves no client: see its log.
     UsersNotLoaded = "users_not_loaded",
-    /// A notice: servers or proxies differ in `--max-txn-ops` or `--max-request-bytes`, so one rejects what another accepts.
+    /// A notice: servers or proxies differ in `--max-txn-ops`, `--max-request-bytes` or `--client-cert-auth`, so one rejects what another
+    /// accepts.
     ProxyLimitsDiffer = "proxy_limits_differ",
     /// A separate proxy could not restart: give it the [peer credential](../operations/security.md#the-peer-credential).
     ProxyCredential = "proxy_credential",
@@ -137,7 +138,8 @@ kinds! {
     /// A process has [dropped audit records](../operations/audit.md#dropped-records) in the last ten minutes. Check the disk or collector
     /// of its `--audit-log`.
     AuditDropped = "audit_dropped",
-    /// A certificate expires within 30 days: [replace it](../operations/security.md#certificate-rotation).
+    /// A certificate expires within 30 days, and within a quarter of its lifetime: [replace
+    /// it](../operations/security.md#certificate-rotation).
     CertificateExpiry = "certificate_expiry",
     /// A certificate does not match the advertised host: [replace it](../operations/security.md#certificate-rotation).
     CertificateName = "certificate_name",

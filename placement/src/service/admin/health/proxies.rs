@@ -75,23 +75,29 @@ pub fn check_users(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
 /// A notice, because the limits differ during a rolling restart that changes them.
 pub fn check_limits(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let proxies = cluster_view.leader_cache.liveness.proxies(cluster_view.now);
-    let mut check = |flag: &str, limit: fn(&LastProxyHeartbeat) -> u64| {
-        if let Some(values) = differing(proxies.iter().map(|proxy| (limit(proxy), proxy.member.name.as_str()))) {
+    let mut check = |flag: &str, value: fn(&LastProxyHeartbeat) -> Option<String>| {
+        let known = proxies.iter().filter_map(|proxy| Some((value(proxy)?, proxy.member.name.as_str())));
+        if let Some(values) = differing(known) {
             let text =
                 format!("{flag} is {values}, so a request may pass at one endpoint and fail at another: set one value");
             found.add(Kind::ProxyLimitsDiffer, FindingSeverity::Notice, text);
         }
     };
-    check("--max-txn-ops", |proxy| proxy.txn_ops_max);
-    check("--max-request-bytes", |proxy| proxy.request_bytes_max);
+    check("--max-txn-ops", |proxy| known_limit(proxy.txn_ops_max));
+    check("--max-request-bytes", |proxy| known_limit(proxy.request_bytes_max));
+    check("--client-cert-auth", |proxy| proxy.client_cert_auth.map(|is_set| is_set.to_string()));
 }
 
-/// `128 at a, b and 5000 at c`, if the known `limits` differ.
-fn differing<'a>(limits: impl Iterator<Item = (u64, &'a str)>) -> Option<String> {
-    let mut names: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
-    limits.filter(|(limit, _)| *limit > 0).for_each(|(limit, name)| names.entry(limit).or_default().push(name));
+fn known_limit(limit: u64) -> Option<String> {
+    (limit > 0).then(|| limit.to_string())
+}
+
+/// `128 at a, b and 5000 at c`, if the `values` differ.
+fn differing<'a>(values: impl Iterator<Item = (String, &'a str)>) -> Option<String> {
+    let mut names: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    values.for_each(|(value, name)| names.entry(value).or_default().push(name));
     let values: Vec<String> =
-        names.iter().map(|(limit, names)| format!("{limit} at {}", listed(names.iter()))).collect();
+        names.iter().map(|(value, names)| format!("{value} at {}", listed(names.iter()))).collect();
     (values.len() > 1).then(|| values.join(" and "))
 }
 
@@ -136,8 +142,11 @@ mod tests {
 
     #[test]
     fn only_known_limits_are_compared() {
-        assert_eq!(differing([(128, "a"), (0, "b"), (128, "c")].into_iter()), None);
-        let text = differing([(128, "a"), (5_000, "b"), (128, "c")].into_iter());
+        let of = |limits: [(u64, &str); 3]| {
+            differing(limits.into_iter().filter_map(|(limit, name)| Some((known_limit(limit)?, name))))
+        };
+        assert_eq!(of([(128, "a"), (0, "b"), (128, "c")]), None);
+        let text = of([(128, "a"), (5_000, "b"), (128, "c")]);
         assert_eq!(text.as_deref(), Some("128 at a, c and 5000 at b"));
     }
 }
