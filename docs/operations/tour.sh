@@ -11,6 +11,7 @@ set -eu
 
 braid=$1
 data=${2:-braid-dev-data}
+log=${data%/}.log
 etcdctl=${ETCDCTL:-etcdctl}
 endpoint=${BRAID_LISTEN_CLIENT_URLS:-http://127.0.0.1:2379}
 # etcdctl 3.4 and later use the v3 API by default, and 3.7 warns about this variable.
@@ -21,9 +22,12 @@ say() {
     printf '\n# %s\n' "$*"
 }
 
-
 ctl() {
-    printf '$ etcdctl %s\n' "$*"
+    printf '$ etcdctl'
+    for word in "$@"; do
+        printf ' %s' "${word:-''}"
+    done
+    echo
     "$etcdctl" --endpoints="$endpoint" "$@"
 }
 
@@ -32,22 +36,41 @@ admin() {
     "$braid" admin --endpoints="$endpoint" "$@"
 }
 
+# Ends the tour with a reason, after the end of the server's log.
+fail() {
+    tail -n 5 "$log" >&2
+    echo "tour: $*" >&2
+    exit 1
+}
+
+# Repeats a command until it succeeds, for as long as the server runs. Fails after a minute.
+await() {
+    for _ in $(seq 120); do
+        kill -0 "$pid" 2>/dev/null || fail "braid has exited; its log is $log"
+        if "$@" >/dev/null 2>&1; then return; fi
+        sleep 0.5
+    done
+    return 1
+}
+
+# Whether placement's figures include the tour's writes. Stores measure and report their keys and their space only periodically.
+is_reported() {
+    keys=$("$etcdctl" --endpoints="$endpoint" get '' --from-key --limit=1 --write-out=fields | sed -n 's/^"Count" : //p')
+    [ "$(admin region list | sed -n 's/.* listed, with about \([0-9]*\) key.*/\1/p')" -ge "$keys" ] &&
+        ! admin store list | grep -qE 'room for new data: unknown| [01] B '
+}
+
 say "One process, three stores, every region on all three, data in $data"
-printf '$ braid dev --stores 3 --regions 8 --data-dir %s\n' "$data"
-"$braid" dev --stores 3 --regions 8 --data-dir "$data" &
+printf '$ braid dev --stores 3 --regions 8 --data-dir %s 2>%s\n' "$data" "$log"
+mkdir -p "$(dirname "$log")"
+"$braid" dev --stores 3 --regions 8 --data-dir "$data" 2>"$log" &
 pid=$!
 trap 'kill $pid 2>/dev/null; wait $pid' EXIT
 # Ctrl-C reaches braid too: only wait for it, since a second signal would end it at once.
 trap 'trap - EXIT; wait $pid; exit 130' INT
 trap 'exit 143' TERM
 
-tries=0
-until "$etcdctl" --endpoints="$endpoint" --command-timeout=2s endpoint health >/dev/null 2>&1; do
-    kill -0 $pid 2>/dev/null || { wait $pid || exit $?; exit 1; }
-    tries=$((tries + 1))
-    [ $tries -lt 60 ] || { echo "tour: the cluster did not become healthy" >&2; exit 1; }
-    sleep 0.5
-done
+await "$etcdctl" --endpoints="$endpoint" --command-timeout=2s endpoint health || fail "the cluster did not become healthy"
 
 say "Put and get, as with etcd: one revision per change, ordered across all regions"
 ctl put /app/color green
@@ -82,6 +105,7 @@ say "Delete"
 ctl del zebra
 
 say "Sharding: which stores and regions hold the keys"
+await is_reported || fail "the stores did not report their keys"
 admin store list
 admin region list
 admin region at-key /app/color
@@ -109,4 +133,4 @@ fi
 say "The cluster in $data keeps running; Ctrl-C stops it and keeps its data. Try it from another terminal:"
 echo "etcdctl --endpoints=$endpoint get / --prefix"
 trap 'trap - EXIT; wait $pid; exit 0' INT
-wait $pid
+wait $pid || fail "braid has exited; its log is $log"

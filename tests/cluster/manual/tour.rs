@@ -24,7 +24,14 @@ fn the_tour_works_twice_on_the_same_folder() {
         for command in page.lines().filter(|line| line.starts_with("$ braid admin region")) {
             assert!(round > 1 || said.contains(&format!("{command}\n")), "the tour lacks {command:?}:\n{said}");
         }
-        for expect in ["\nSUCCESS\n", "/registry/pods/default/e\n", "REGION  LEADER\nr4      s", "# Done"] {
+        assert_eq!(String::from_utf8_lossy(&output.stderr), "", "round {round}: the log has its own file");
+        assert!(
+            ["unknown", "about 0 ", " 1 B "].iter().all(|stale| !said.contains(stale)),
+            "round {round} has figures from before its puts:\n{said}"
+        );
+        for expect in
+            ["with about 6 keys", "\nSUCCESS\n", "/registry/pods/default/e\n", "REGION  LEADER\nr4      s", "# Done"]
+        {
             assert!(said.contains(expect), "round {round} lacks {expect:?}:\n{said}");
         }
     }
