@@ -76,6 +76,7 @@ mod restore_secret;
 mod store_response;
 mod user_range;
 
+pub use self::metrics::member_metrics::uncounted;
 pub use capabilities::ETCD_VERSION;
 pub use config::ProxyConfig;
 pub use proxy::Proxy;

@@ -144,7 +144,8 @@ pub async fn resolve_membership(
     let serve = async |routes: Routes| -> Result<()> {
         let routes = routes.add_service(OwnDescription::server(process, Default::default()));
         let ports = unused.take().expect("this is called once");
-        let task = serving.insert(tokio::spawn(ports.serve(process.peer_routes(routes), wish, GRACE)));
+        let task =
+            serving.insert(tokio::spawn(ports.serve(process.peer_routes(routes, Default::default()), wish, GRACE)));
         tokio::select! {
             () = process.stop.requested() => Ok(()),
             ended = task => {
@@ -212,7 +213,10 @@ async fn inherit_guards(
     }
     let (stop, wish) = StopSignal::manual();
     let serve = |ports: BoundPorts| {
-        (ports.tls(), tokio::spawn(ports.serve(process.peer_routes(Routes::default()), wish, GRACE)))
+        (
+            ports.tls(),
+            tokio::spawn(ports.serve(process.peer_routes(Routes::default(), Default::default()), wish, GRACE)),
+        )
     };
     let (serving, asked) = (unused.take().map(serve), members.clone());
     let _fetching = fetcher.follow(move || asked.clone());

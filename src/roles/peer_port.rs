@@ -73,7 +73,8 @@ impl PeerPort {
     pub fn serve(fabric: &RaftTransport, ports: BoundPorts, routes: Routes, process: &ProcessContext) -> Self {
         let (stop, wish) = StopSignal::manual();
         let routes = routes.add_service(OwnDescription::server(process, fabric.addresses.clone()));
-        let serving = ports.with_own_connections().serve(process.peer_routes(fabric.guard(routes)), wish, GRACE);
+        let routes = process.peer_routes(fabric.guard(routes), fabric.versions.clone());
+        let serving = ports.with_own_connections().serve(routes, wish, GRACE);
         Self { stop, raft: fabric.raft.clone(), serving: tokio::spawn(serving) }
     }
 

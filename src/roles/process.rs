@@ -14,7 +14,7 @@ use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use braid_common::peer_credential::CredentialTracker;
-use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER};
+use braid_common::version_tracker::{OWN_RELEASE, RELEASE_HEADER, VersionTracker};
 use braid_proto::id::ClusterId;
 use braid_proto::service::BoxFuture;
 use braid_proxy::config::Describe;
@@ -175,11 +175,11 @@ impl ProcessContext {
     }
 
     /// Everything that a peer port with these services serves, behind the check of the credential.
-    pub fn peer_routes(&self, services: Routes) -> Routes {
+    pub fn peer_routes(&self, services: Routes, versions: VersionTracker) -> Routes {
         let services = services.add_service(credential_fetch::address_proof()).into_axum_router();
         // A process can have several such ports only if it has a proxy, which answers for all parts.
         *self.services() = services.clone().layer(map_request(with_own_release));
-        credential_guard::guard(Routes::from(services.merge(self.pages())), self.credential)
+        credential_guard::guard(Routes::from(services.merge(self.pages())), self.credential, versions)
     }
 
     /// Serves the pages on the ports of `--listen-metrics-urls` until the process ends.
@@ -235,7 +235,7 @@ async fn notify_when_ready(health: &OnceLock<HealthHandlers>, mut tell: impl FnM
 
 async fn passes(health: &OnceLock<HealthHandlers>, page: &str) -> bool {
     let question = Request::get(page).body(Body::empty()).expect("a fixed request is well-formed");
-    health_response(health.get().cloned(), question).await.status().is_success()
+    braid_proxy::uncounted(health_response(health.get().cloned(), question)).await.status().is_success()
 }
 
 async fn health_response(health: Option<HealthHandlers>, mut request: Request) -> Response {

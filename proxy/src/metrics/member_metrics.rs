@@ -10,6 +10,13 @@ const HAS_LEADER: &str = "etcd_server_has_leader";
 const IS_LEADER: &str = "etcd_server_is_leader";
 const CHANGES: &str = "etcd_server_leader_changes_seen_total";
 const PROMOTED: &str = "etcd_server_learner_promote_successes";
+const HEALTHY: &str = "etcd_server_health_success";
+const UNHEALTHY: &str = "etcd_server_health_failures";
+
+tokio::task_local! {
+    /// Set while the process checks its own health.
+    static IS_OWN_CHECK: ();
+}
 
 /// Sets the metrics that identify `member`.
 pub fn set_identity(member: u64) {
@@ -17,7 +24,7 @@ pub fn set_identity(member: u64) {
     gauge!("etcd_server_version", "server_version" => ETCD_VERSION).set(1.0);
     gauge!("etcd_cluster_version", "cluster_version" => CLUSTER_VERSION).set(1.0);
     set_is_learner(false);
-    [CHANGES, PROMOTED].into_iter().for_each(|name| counter!(name).increment(0));
+    [CHANGES, PROMOTED, HEALTHY, UNHEALTHY].into_iter().for_each(|name| counter!(name).increment(0));
 }
 
 /// Counts a member that has got its vote because a client of this server asked for it.
@@ -37,14 +44,23 @@ pub fn set_size(data: StoresSize) {
     gauge!("etcd_server_quota_backend_bytes").set(data.capacity_bytes as f64);
 }
 
+/// Runs a health check that the process makes of itself. Such checks fail at every start, so the metrics leave them out.
+pub async fn uncounted<T>(check: impl Future<Output = T>) -> T {
+    IS_OWN_CHECK.scope((), check).await
+}
+
 /// Counts a request for `/health`.
 pub fn was_healthy(well: bool) {
-    let name = if well { "etcd_server_health_success" } else { "etcd_server_health_failures" };
-    counter!(name).increment(1);
+    if IS_OWN_CHECK.try_get().is_err() {
+        counter!(if well { HEALTHY } else { UNHEALTHY }).increment(1);
+    }
 }
 
 /// Counts a check of `/livez` or `/readyz`.
 pub fn checked(kind: &'static str, name: &'static str, well: bool) {
+    if IS_OWN_CHECK.try_get().is_ok() {
+        return;
+    }
     let status = if well { "success" } else { "error" };
     gauge!("etcd_server_healthcheck", "type" => kind, "name" => name).set(if well { 1.0 } else { 0.0 });
     counter!("etcd_server_healthchecks_total", "type" => kind, "name" => name, "status" => status).increment(1);

@@ -8,7 +8,9 @@ use braid_loadtest::process::ChildProcess;
 use tempfile::tempdir;
 
 use crate::harness::clients::output;
-use crate::harness::{TestCluster, braid, free_url, must_run, run, spec, stop, texts, wait_for};
+use crate::harness::{
+    TestCluster, acquire_permit, braid, free_url, http_get, must_run, run, spec, stop, texts, wait_for,
+};
 
 /// The one line on stderr of a program that refused to start.
 pub fn rejection(output: &Output, code: i32) -> String {
@@ -33,6 +35,23 @@ fn wrong_flags_are_named() {
         let line = rejection(&run(args), 2);
         assert!(line.contains(expect), "{args:?}: {line}");
     }
+}
+
+#[test]
+fn a_servers_own_health_checks_are_not_counted() {
+    let (_turn, dir, url) = (acquire_permit(), tempdir().unwrap(), free_url());
+    let mut args = texts(&["dev", "--log-level=info", "--quota-backend-bytes=1GiB", "--listen-client-urls", &url]);
+    args.push(format!("--data-dir={}", dir.path().join("data").display()));
+    let mut process = ChildProcess::start(spec(dir.path(), "dev", args)).expect("the program starts");
+    wait_for("the server to find itself healthy", || {
+        must_run(&mut process);
+        fs::read_to_string(&process.spec().log).ok()?.contains("healthy: clients are served").then_some(())
+    });
+    assert_eq!(http_get(&url, "/health").unwrap().0, 200);
+    let page = http_get(&url, "/metrics").unwrap().1;
+    let mut counts: Vec<&str> = page.lines().filter(|line| line.starts_with("etcd_server_health")).collect();
+    counts.sort_unstable();
+    assert_eq!(counts, ["etcd_server_health_failures 0", "etcd_server_health_success 1"]);
 }
 
 #[test]
