@@ -11,7 +11,7 @@ use braid_common::version_tracker::{PeerRelease, VersionTracker};
 use braid_control::pb::placement_command::Op;
 use braid_control::pb::{AllocateIds, HoldPeers, Room};
 use braid_host::{Host, PeerHandle};
-use braid_planner::RegionMap;
+use braid_planner::{PlannerConfig, RegionMap};
 use braid_proto::cluster_version::{ClusterVersion, Release};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
@@ -154,11 +154,22 @@ impl LeaderCache {
 
     /// How much more data the cluster can take.
     pub fn room(&self) -> Room {
-        let (config, now_ms) = (self.dispatch.planner().config(), self.dispatch.now_ms());
+        self.room_with(self.dispatch.planner().config().replicas)
+    }
+
+    /// The same with another replication factor.
+    pub fn room_with(&self, replicas: usize) -> Room {
+        let config = PlannerConfig { replicas, ..self.dispatch.planner().config().clone() };
         match self.dispatch.ready() {
-            Ok(()) => room::of(self.map(), config, |id| self.liveness.stats(id), now_ms),
+            Ok(()) => room::of(self.map(), &config, |id| self.liveness.stats(id), self.dispatch.now_ms()),
             Err(unknown) => Room { unknown, ..Room::default() },
         }
+    }
+
+    /// See [`room::shortfall`].
+    pub fn shortfall(&self, replicas: usize, leaving: &[StoreId]) -> Result<Option<room::Shortfall>, String> {
+        let config = PlannerConfig { replicas, ..self.dispatch.planner().config().clone() };
+        room::shortfall(self.map(), &config, |id| self.liveness.stats(id), self.dispatch.now_ms(), leaving)
     }
 }
 
@@ -378,6 +389,7 @@ impl PlacementContext {
             failing_tasks: failing_tasks(),
             unreachable_members: self.member_client.unreachable_from(self.member),
             pace,
+            kernel: world::kernel(),
             ..self.member_dir.status()
         }
     }

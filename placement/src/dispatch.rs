@@ -18,7 +18,6 @@
 //!    region depends on it (`removal_checks`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
 use std::time::Duration;
 
 use braid_planner::forecast::Forecast;
@@ -44,9 +43,10 @@ use crate::state::{self, PlacementState};
 pub mod handover_notes;
 pub mod id_pool;
 mod leader_transfer;
-mod machines;
+pub mod machines;
 mod metrics;
 pub mod quota_monitor;
+pub mod reachability;
 mod removal_checks;
 pub mod run;
 mod send;
@@ -147,8 +147,8 @@ pub struct OperatorDispatcher {
     /// The last forecast for `rebalance`, and until when it is reused.
     pub forecast: Option<(Forecast, u64)>,
     machines: Machines,
-    /// The IP addresses that host names in peer addresses stand for, see `machines`.
-    aliases: BTreeMap<String, IpAddr>,
+    /// The stores that send heartbeats, but cannot be reached.
+    pub unreachable: BTreeMap<StoreId, reachability::FailedCheck>,
     /// See [`member_list::surge_voters`].
     surge_voters: usize,
     /// Whether every store that is up has reported all its regions.
@@ -184,7 +184,7 @@ impl OperatorDispatcher {
             inherited_mismatches: BTreeSet::new(),
             forecast: None,
             machines: Machines::default(),
-            aliases: BTreeMap::new(),
+            unreachable: BTreeMap::new(),
             surge_voters: 0,
             ready: false,
             unknown_since: Some(now),

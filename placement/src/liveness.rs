@@ -65,6 +65,7 @@ struct LastStoreHeartbeat {
     certificate: Option<CertificateStatus>,
     links: Vec<StoreLink>,
     pace: StorePace,
+    kernel: u64,
 }
 
 /// The last report of a proxy.
@@ -212,6 +213,7 @@ impl LivenessTracker {
             certificate: beat.certificate.clone(),
             links: beat.links.clone(),
             pace: beat.pace.unwrap_or_default(),
+            kernel: beat.kernel,
         };
         if said_all { HeartbeatOutcome::Known } else { HeartbeatOutcome::WantFull }
     }
@@ -364,6 +366,11 @@ impl LivenessTracker {
     /// How fast a store works, as it reports itself.
     pub fn pace(&self, store: StoreId) -> StorePace {
         self.stores.get(&store).map_or_else(StorePace::default, |heard| heard.pace)
+    }
+
+    /// The kernel that a store has last reported; 0: none. Only for `Gate::Since0_8`, from which on records have it.
+    pub fn kernel(&self, store: StoreId) -> u64 {
+        self.stores.get(&store).map_or(0, |heard| heard.kernel)
     }
 
     pub fn on_proxy_heartbeat(&mut self, beat: &ProxyHeartbeatRequest, now: Instant) {

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::generation::{GenerationLink, GenerationTracker};
-use braid_common::pool::{Callee, PoolPeer};
+use braid_common::pool::{Callee, PoolPeer, explain};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, MemberRequest,
-    MemberResponse, MergeRegionRequest, MergeRegionResponse, RegionRequest, RegionResponse, RequestFrame,
-    SplitRegionRequest, SplitRegionResponse, Store, TaggedRequest, TransferLeaderRequest, TransferLeaderResponse,
+    ChangePeersRequest, ChangePeersResponse, CheckConnectionRequest, CreateRegionsRequest, CreateRegionsResponse,
+    MemberRequest, MemberResponse, MergeRegionRequest, MergeRegionResponse, RegionRequest, RegionResponse,
+    RequestFrame, SplitRegionRequest, SplitRegionResponse, Store, TaggedRequest, TransferLeaderRequest,
+    TransferLeaderResponse,
 };
 use braid_proto::service::BoxFuture;
 use tokio::time::Instant;
@@ -92,6 +93,9 @@ pub trait StoreOrders: Send + Sync + 'static {
     /// Serve one request at the store's replica, within the request's own time.
     fn query_replica(&self, store: &Store, cluster: ClusterId, request: RegionRequest) -> OrderResult<RegionResponse>;
 
+    /// Makes a new connection to the store. With `onward`, the store then makes one to that other store.
+    fn check_connection(&self, store: &Store, onward: Option<StoreId>, timeout: Duration) -> OrderResult<()>;
+
     /// Calls a store without an order. If it follows a newer placement, this process hears of that (rule G3). Returns what
     /// the member in the store's process says, if there is one.
     fn ping(&self, _: &Store, _timeout: Duration) -> BoxFuture<Option<MemberResponse>> {
@@ -141,6 +145,17 @@ impl StoreOrders for GrpcOrders {
         let requests = vec![TaggedRequest { id: 1, request: Some(request) }];
         let frame = RequestFrame { cluster_id: cluster.0, to_store: id.0, requests, ..Default::default() };
         Box::pin(async move { in_time(id, timeout, serve_one(client, frame)).await })
+    }
+
+    fn check_connection(&self, store: &Store, onward: Option<StoreId>, timeout: Duration) -> OrderResult<()> {
+        let (id, connecting) = (StoreId(store.id), PoolPeer::at(&store.peer_addr).connect());
+        let callee = Callee::Store(self.cluster_id, id);
+        let request = CheckConnectionRequest { call_back_store_id: onward.map_or(0, |onward| onward.0) };
+        let call = async move {
+            let channel = connecting.await.map_err(|error| Status::unavailable(explain(&error)))?;
+            RegionStoreClient::new(channel.to(callee)).check_connection(request).await
+        };
+        Box::pin(async move { in_time(id, timeout, call).await.map(drop) })
     }
 
     fn ping(&self, store: &Store, timeout: Duration) -> BoxFuture<Option<MemberResponse>> {

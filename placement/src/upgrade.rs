@@ -23,6 +23,7 @@ use braid_proto::pb::cluster_event::Kind;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::PlacementContext;
+use crate::dispatch::machines;
 use crate::event_log::event;
 use crate::membership::fetch_all_statuses;
 use crate::state::{PlacementState, rising_if};
@@ -96,7 +97,11 @@ async fn step(context: &PlacementContext, term: Term, countdown: &mut Countdown)
 }
 
 pub async fn status(context: &PlacementContext, term: Term) -> UpgradeStatus {
-    fresh_survey(context, term).await.status()
+    let status = fresh_survey(context, term).await.status();
+    context.resync(term);
+    let leader_cache = context.leader_cache(term);
+    let moves = context.replica.read(|state| machines::moves_after_rise(state, &leader_cache));
+    UpgradeStatus { moves: Vec::from_iter(moves), ..status }
 }
 
 /// Keeps the version from rising by itself.

@@ -55,7 +55,7 @@ function drainProgress({ replicas_left, waits_for, seconds_left }) {
 export function stateOf(store) {
   if (store.state === "removed") return [tag("removed")];
   return [
-    store.state === "up" ? tag("up", "good") : tag(`${store.state} for ${ago(store.seconds_since_heartbeat)}`, "error"),
+    store.state === "up" ? tag("up", "good") : tag(store.state === "unreachable" ? store.state : `${store.state} for ${ago(store.seconds_since_heartbeat)}`, "error"),
     store.stats?.full && [" ", tag("full", "error")],
     store.drain && [" ", store.drain.replicas_left
       ? tag(`${store.drain.waits_for ? "drain waiting" : "draining"}, ${count(store.drain.replicas_left)} left`, "warning") : tag("drained")],

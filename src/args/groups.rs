@@ -353,7 +353,7 @@ impl MemberArgs {
 /// Replicas and regions of a new cluster.
 #[derive(Args, Clone, Debug)]
 pub struct BootstrapArgs {
-    /// Replicas per region, 1 to 7; by default one per server, 3 from three stores on, and 5 from five servers on
+    /// Replicas per region, 1 to 7; by default one per server, 3 from three stores on, and 5 with five servers and no other stores
     #[arg(long, value_name = "COUNT")]
     pub replicas: Option<u32>,
 

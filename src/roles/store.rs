@@ -22,8 +22,8 @@ use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
 use crate::listen::BoundPorts;
 use crate::memory::budgets::ColocatedRoles;
-use crate::security::Security;
 use crate::security::inheritance::GuardInheritance;
+use crate::security::{Security, credential_fetch};
 
 /// Runs until a signal or a failure.
 pub async fn run(mut args: StoreArgs) -> Result<()> {
@@ -65,36 +65,41 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
 
     process.credential.observe(credential_file::load(&folder)?);
 
-    // The port is served once the store is open. Before a store has registered, nothing is sent to it.
-    let request = store_part::request(&args.name, &peer, &args.labels.labels, None);
+    let mut request = store_part::request(&args.name, &peer, &args.labels.labels, None);
     let mut guards = GuardInheritance::following(&security, Some(&folder))?;
-    let joining = async {
+    let (known, deferred) = (registration::known(&folder), DeferredStore::default());
+    let join = async {
         if folder.identity().is_none() {
             // CRASH: admitted, and started again while no member answers. Safe: the guards are saved first.
             guards.fetch_with_retry(placement.endpoints()).await?;
         }
-        // Members call back only stores that have joined.
-        let stranger = process.credential_fetcher(ClusterId::INVALID, "");
-        let has_joined = registration::known(&folder).is_some();
-        let registered = tokio::select! {
-            biased;
-            registered = registration::admit(&placement, request.clone(), &mut folder, claim) => registered?,
-            error = stranger.until_locked_out(|| placement.endpoints()), if !has_joined => return Err(error),
+        let cluster_id = match known {
+            Some(known) => known.cluster_id,
+            None => registration::cluster_of(&placement).await?,
         };
-        process.credential_fetcher(registered.cluster_id, "").before_serving(placement.endpoints()).await;
+        process.credential_fetcher(cluster_id, "").before_serving(placement.endpoints()).await;
         // The first answer may have come from a member that was still waiting for the others.
-        guards.belong_to(registered.cluster_id);
+        guards.belong_to(cluster_id);
         guards.fetch_with_retry(placement.endpoints()).await?;
-        anyhow::Ok(registered)
+        // Placement calls a new store back before it admits it. Calls for the store itself are rejected until it is open.
+        let fabric = RaftTransport::new(cluster_id, placement.generations().clone(), placement.versions().clone());
+        let peers = PeerPort::serve(&fabric, ports, deferred.add_to(fabric.routes()), &process);
+        (request.cluster_id, request.nonce) = (cluster_id.0, credential_fetch::NONCE.clone());
+        let registered = registration::admit(&placement, request.clone(), &mut folder, claim).await?;
+        anyhow::Ok((registered, Arc::new(fabric), peers))
     };
-    let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
+    // Members give the credential only to stores that have joined.
+    let stranger = process.credential_fetcher(ClusterId::INVALID, "");
+    let joining = async {
+        tokio::select! {
+            biased;
+            joined = join => joined,
+            error = stranger.until_locked_out(|| placement.endpoints()), if known.is_none() => Err(error),
+        }
+    };
+    let Some((registered, fabric, mut peers)) = process.unless_stopped(Box::pin(joining)).await? else { return Ok(()) };
     let run = braid_member::RunMarker::begin(&folder);
     guards.follow_placement(Arc::clone(&placement));
-    let fabric = Arc::new(RaftTransport::new(
-        registered.cluster_id,
-        placement.generations().clone(),
-        placement.versions().clone(),
-    ));
     let _generation = generation::follow(&folder, &fabric.generations)?;
     let _version = version_file::follow(&folder, &fabric.versions);
     store_addresses::load(folder.path(), &fabric.addresses);
@@ -103,8 +108,6 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let saving =
         tokio::spawn(saved_endpoints::persist_changes(Arc::from(folder.path()), chosen_port, Arc::clone(&placement)));
     let links = ClusterClients::for_store(registered.cluster_id, Arc::clone(&placement), &args.process);
-    let deferred = DeferredStore::default();
-    let mut peers = PeerPort::serve(&fabric, ports, deferred.add_to(fabric.routes()), &process);
     let members = Arc::clone(&placement);
     let _fetching = process.credential_fetcher(registered.cluster_id, &peer.addr).follow(move || members.endpoints());
     let _credential = credential_file::follow(&folder, process.credential)?;

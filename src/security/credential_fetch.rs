@@ -32,7 +32,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 const BACKOFF: Backoff = Backoff::from_millis(50, 2_000);
 
 /// Tells this process's requests from those of others that claim its address.
-static NONCE: LazyLock<Bytes> = LazyLock::new(|| (0..4).flat_map(|_| world::random_u64().to_be_bytes()).collect());
+pub static NONCE: LazyLock<Bytes> = LazyLock::new(|| (0..4).flat_map(|_| world::random_u64().to_be_bytes()).collect());
 
 pub struct CredentialFetcher {
     pub tracker: &'static CredentialTracker,

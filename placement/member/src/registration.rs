@@ -1,6 +1,7 @@
 //! Gets the cluster and the id of a store from placement. Waits as long as that takes, because processes start in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -22,6 +23,10 @@ use crate::release_check;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between two attempts, in case something other than placement answers there immediately every time.
 const PAUSE: Duration = Duration::from_secs(1);
+/// How long a new store tries to join while placement cannot reach it. The port of a container may be forwarded a moment after its start.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(10);
+/// The same if the store advertises a host name, whose absence name servers may have cached.
+const UNREACHABLE_NAME_MAX: Duration = Duration::from_secs(60);
 
 /// Placement's answer to a store that registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +107,10 @@ pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
 }
 
 pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest) -> Result<StoreRegistration> {
-    let request = RegisterStoreRequest { has_crashed: braid_world::crashes::has_crashed(), ..request };
+    let (has_crashed, kernel) = (braid_world::crashes::has_crashed(), braid_world::world::kernel());
+    let request = RegisterStoreRequest { has_crashed, kernel, ..request };
+    let limit = if request.peer_addr.parse::<SocketAddr>().is_ok() { UNREACHABLE_MAX } else { UNREACHABLE_NAME_MAX };
+    let mut unreachable_since = None;
     loop {
         let begun = Instant::now();
         match placement.register_store(request.clone(), begun + ATTEMPT_TIMEOUT).await {
@@ -111,6 +119,10 @@ pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest
                 release_check::after_answer(&header)?;
                 let cluster_id = ClusterId(header.cluster_id);
                 return Ok(StoreRegistration { cluster_id, store_id: StoreId(answer.store_id) });
+            }
+            Ok(answer) if answer.is_unreachable && unreachable_since.get_or_insert(begun).elapsed() < limit => {
+                warn!(why = answer.failed, "placement does not admit this store yet");
+                tokio::time::sleep_until(begun + PAUSE).await;
             }
             Ok(answer) => bail!("placement rejected this store: {}", answer.failed),
             Err(error) => pause_after(&error, begun).await,

@@ -1,5 +1,5 @@
-//! What an administrator's order would do, and its risks. This is the only place that judges orders: commands and the console print the
-//! result.
+//! What an administrator's order would do, and its risks. Commands and the console only print the result. Placement adds whether the data
+//! fits afterwards, by its model of the room.
 //!
 //! The input is the lists that the admin service shows, not the planner's own map.
 
@@ -12,7 +12,6 @@ use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{Peer, Region, RegionReport};
 
 use crate::failure_domains::Labels;
-use crate::map::{RegionMap, StoreAvailability};
 
 mod drain;
 #[cfg(test)]
@@ -60,7 +59,8 @@ impl RiskKind {
         Risk { severity: ERROR.to_owned(), kind: self.name().to_owned(), text, ..Risk::default() }
     }
 
-    fn warning(self, text: String) -> Risk {
+    /// A risk of this kind with which a script may continue.
+    pub fn warning(self, text: String) -> Risk {
         Risk { severity: WARNING.to_owned(), ..self.error(text) }
     }
 }
@@ -74,12 +74,10 @@ pub struct ClusterLists {
     /// The replication factor.
     replicas: usize,
     location_labels: Vec<String>,
-    /// The share of each store's capacity that moves leave free.
-    space_reserve: f64,
 }
 
 impl ClusterLists {
-    /// `members` is needed only to judge a stop.
+    /// `members` is needed only to judge a stop or the removal of a store.
     ///
     /// # Errors
     /// A setting is missing or cannot be parsed.
@@ -97,7 +95,6 @@ impl ClusterLists {
             regions,
             replicas: setting(settings, "replicas")?,
             location_labels: location_labels.split_terminator(',').map(str::to_owned).collect(),
-            space_reserve: setting(settings, "space-reserve")?,
         })
     }
 
@@ -145,25 +142,15 @@ impl ClusterLists {
     fn location(&self, id: StoreId) -> Labels {
         self.stores.get(&id).map(|state| state.location.clone().into_iter().collect()).unwrap_or_default()
     }
-
-    /// A map without regions, in which the stores have their locations.
-    fn topology(&self) -> RegionMap {
-        let mut map = RegionMap::new(self.location_labels.clone());
-        for (id, store) in &self.stores {
-            map.put_store(*id, self.location(*id), 1.0);
-            let view = map.store_mut(*id);
-            view.draining = store.drain.is_some();
-            if is_removed(store) || (!is_up(store) && store.replicas == 0) {
-                view.state = StoreAvailability::Removed;
-            }
-        }
-        map
-    }
 }
 
 fn setting<T: std::str::FromStr>(settings: &[Setting], name: &str) -> Result<T, String> {
     let value = settings.iter().find(|setting| setting.name == name).and_then(|setting| setting.value.parse().ok());
     value.ok_or_else(|| format!("placement reports no valid setting {name}"))
+}
+
+fn is_in_process_of(store: &StoreState, member: &MemberState) -> bool {
+    store.store.as_ref().is_some_and(|store| store.peer_addr == member.peer_addr)
 }
 
 fn is_up(store: &StoreState) -> bool {

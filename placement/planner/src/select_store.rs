@@ -31,6 +31,9 @@ pub fn accepts(store: &StoreView, bytes: u64, config: &PlannerConfig) -> Result<
     if !store.is_fresh() {
         return Err(unresponsive_reason(store));
     }
+    if store.is_unreachable {
+        return Err(format!("{} cannot be reached", store.title()));
+    }
     if store.is_set_aside {
         return Err(format!("{} keeps its damaged replicas until no region needs them", store.title()));
     }

@@ -1,85 +1,77 @@
-//! Finds the host names that stand for the IP address of another store. Servers often have names in their peer URLs, whereas a store that
-//! is added on a server's machine advertises its IP address. Nothing is looked up unless a cluster has both kinds.
+//! The machines of the stores, by their records. All else here is for `Gate::Since0_8`.
+//!
+//! Release 0.7 knows no kernels, but resolves host names to the IP addresses of other stores. Until the cluster version rises, leaders of
+//! both releases should agree. So a kernel then only joins one name with one IP address, and `upgrade status` says what the rise will move.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use braid_planner::locations::host_of;
-use braid_proto::id::Term;
-use braid_world::backoff::Backoff;
-use braid_world::world;
-use tokio::time::{Instant, sleep};
+use braid_planner::RegionMap;
+use braid_planner::locations::{Machines, host_of, newly_crowded};
+use braid_proto::byte_size::rounded;
+use braid_proto::cluster_version::Gate;
+use braid_proto::id::StoreId;
+use braid_proto::text::counted;
 
-use crate::context::PlacementContext;
+use crate::context::LeaderCache;
+use crate::liveness::LivenessTracker;
+use crate::state::{PlacementState, StoreRecord};
 
-/// Names are looked up again after this time, and when the hosts of stores change.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// The pause after a look-up has failed.
-const RETRY: Backoff = Backoff::from_millis(1_000, 60_000);
+/// The kernel of the store at each peer address; 0: unknown.
+type Kernels<'a> = BTreeMap<&'a str, u64>;
 
-/// Keeps the dispatcher's aliases current for as long as it is polled.
-pub async fn resolve_names(context: &PlacementContext, term: Term) {
-    let (mut resolved, mut refresh_at, mut failures) = (BTreeSet::new(), Instant::now(), 0);
-    loop {
-        let hosts: BTreeSet<String> = context
-            .replica
-            .read(|state| state.present_stores().map(|record| host_of(&record.store.peer_addr)).collect());
-        if hosts != resolved || Instant::now() >= refresh_at {
-            failures = if resolve(context, term, &hosts).await { 0 } else { failures + 1 };
-            let pause = if failures == 0 { REFRESH_INTERVAL } else { RETRY.after(failures - 1) };
-            (resolved, refresh_at) = (hosts, Instant::now() + pause);
-        }
-        sleep(context.setup.tick).await;
+/// The machines, and whether balancing has to wait because a name may stand for the IP address of a store that has reported no kernel.
+pub fn current(state: &PlacementState, liveness: &LivenessTracker, location_labels: &[String]) -> (Machines, bool) {
+    let (mut kernels, mut waits) = (kernels(state, liveness), false);
+    if !state.cluster_version().allows(Gate::Since0_8) {
+        let is_ip = |host: &&String| host.parse::<IpAddr>().is_ok();
+        let has_both_kinds = |hosts: &BTreeSet<String>| (1..hosts.len()).contains(&hosts.iter().filter(is_ip).count());
+        let mut hosts: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
+        kernels.iter().for_each(|(peer_addr, kernel)| _ = hosts.entry(*kernel).or_default().insert(host_of(peer_addr)));
+        waits = hosts.contains_key(&0) && has_both_kinds(&hosts.values().flatten().cloned().collect());
+        kernels.retain(|_, kernel| hosts[&*kernel].len() == 2 && has_both_kinds(&hosts[&*kernel]));
     }
+    (with_kernels(state, &kernels, location_labels), waits)
 }
 
-/// Returns whether all look-ups have succeeded.
-async fn resolve(context: &PlacementContext, term: Term, hosts: &BTreeSet<String>) -> bool {
-    let mut has_succeeded = true;
-    let addresses: BTreeSet<IpAddr> = hosts.iter().filter_map(|host| host.parse().ok()).collect();
-    context.leader_cache(term).dispatch.aliases.retain(|name, _| hosts.contains(name));
-    for name in hosts.iter().filter(|host| !addresses.is_empty() && host.parse::<IpAddr>().is_err()) {
-        // After a failure, the last result stays.
-        let Ok(found) = world::look_up(&format!("{name}:0")).await else {
-            has_succeeded = false;
-            continue;
-        };
-        let is_local = |address: IpAddr| UdpSocket::bind((address, 0)).is_ok();
-        let mut leader_cache = context.leader_cache(term);
-        match alias(&found, &addresses, is_local) {
-            Some(address) => leader_cache.dispatch.aliases.insert(name.clone(), address),
-            None => leader_cache.dispatch.aliases.remove(name),
-        };
+/// Says which replicas move once all kernels count.
+pub fn moves_after_rise(state: &PlacementState, leader_cache: &LeaderCache) -> Option<String> {
+    if state.cluster_version().allows(Gate::Since0_8) {
+        return None;
     }
-    has_succeeded
+    let (before, replicas) = (leader_cache.map(), leader_cache.dispatch.settings().config.replicas);
+    let machines = with_kernels(state, &kernels(state, &leader_cache.liveness), before.location_labels());
+    let mut after = RegionMap::new(before.location_labels().to_vec());
+    after.set_replicas(replicas);
+    for (store, record) in before.stores().filter_map(|store| Some((store, state.store(store.id)?))) {
+        after.put_store(store.id, machines.locate(&record.store.peer_addr, record.labels()), store.weight);
+        (after.store_mut(store.id).state, after.store_mut(store.id).draining) = (store.state, store.draining);
+    }
+    let moves = newly_crowded(before, &after, replicas);
+    let moving = before.regions().filter(|region| moves(&region.voter_stores()));
+    let sizes: Vec<u64> = moving.map(|region| region.reported.bytes).collect();
+    (!sizes.is_empty()).then(|| {
+        format!(
+            "replicas of {} ({}) move apart, because stores with different addresses run on one kernel, and so share a machine; the \
+             label `host` overrides that",
+            counted(sizes.len(), "region", "regions"),
+            rounded(sizes.iter().sum())
+        )
+    })
 }
 
-/// The one of the stores' `addresses` for which a name stands that resolves to `found`. Many systems resolve their own name to a loopback
-/// address. Then it stands for the address that `is_local`.
-fn alias(found: &[SocketAddr], addresses: &BTreeSet<IpAddr>, is_local: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
-    let matching = addresses.iter().find(|address| found.iter().any(|found| found.ip() == **address));
-    if matching.is_some() || !found.iter().any(|found| found.ip().is_loopback()) {
-        return matching.copied();
-    }
-    let mut local = addresses.iter().copied().filter(|address| !address.is_loopback() && is_local(*address));
-    local.next().filter(|_| local.next().is_none())
+/// Of several stores with one address, the newest counts: the others may have been lost with another machine.
+fn kernels<'a>(state: &'a PlacementState, liveness: &LivenessTracker) -> Kernels<'a> {
+    let kernel = |record: &StoreRecord| {
+        if record.kernel == 0 { liveness.kernel(StoreId(record.store.id)) } else { record.kernel }
+    };
+    state.present_stores().map(|record| (record.store.peer_addr.as_str(), kernel(record))).collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_stands_for_the_address_of_a_store_on_its_machine() {
-        let [first, second, other] = [1, 2, 9].map(|last| IpAddr::from([10, 0, 0, last]));
-        let alias_of = |found: IpAddr, local: &[IpAddr]| {
-            alias(&[(found, 0).into()], &[first, second].into(), |address| local.contains(&address))
-        };
-        assert_eq!(alias_of(second, &[first]), Some(second));
-        assert_eq!(alias_of(other, &[first]), None);
-        let own_name = IpAddr::from([127, 0, 1, 1]);
-        assert_eq!(alias_of(own_name, &[first]), Some(first));
-        assert_eq!(alias_of(own_name, &[first, second]), None, "this system can bind any address");
-    }
+fn with_kernels(state: &PlacementState, kernels: &Kernels<'_>, location_labels: &[String]) -> Machines {
+    let stores = state.present_stores().map(|record| {
+        let peer_addr = record.store.peer_addr.as_str();
+        (peer_addr, kernels.get(peer_addr).copied().unwrap_or(0), record.labels())
+    });
+    Machines::new(location_labels, stores.collect())
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use super::metrics::SchedulingMetrics;
 use super::quota_monitor::QuotaMonitor;
 use super::send::send;
-use super::{handover_notes, id_pool, machines};
+use super::{handover_notes, id_pool, reachability};
 use crate::context::PlacementContext;
 use crate::liveness::DISCONNECTED;
 use crate::room;
@@ -24,7 +24,7 @@ const ORDERS_MAX: usize = 64;
 
 /// Runs the schedulers for as long as it is polled.
 pub async fn run(context: &PlacementContext, term: Term) {
-    tokio::join!(run_checks(context, term), send_orders(context, term), machines::resolve_names(context, term));
+    tokio::join!(run_checks(context, term), send_orders(context, term), reachability::run(context, term));
 }
 
 async fn run_checks(context: &PlacementContext, term: Term) {

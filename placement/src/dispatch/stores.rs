@@ -4,13 +4,12 @@
 //! silence are cancelled. Operators that would bring a replica to an unresponsive store are cancelled if another store has its name.
 
 use braid_planner::failure_domains::Labels;
-use braid_planner::locations::Machines;
 use braid_planner::replaced_stores::{NamedStore, ReplacedStores};
 use braid_planner::{Operator, PlanOrigin, SchedulerKind, StoreRemovalState, StoreView};
 use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;
 
-use super::OperatorDispatcher;
+use super::{OperatorDispatcher, machines};
 use crate::liveness::LivenessTracker;
 use crate::membership::member_list;
 use crate::state::{PlacementState, StoreRecord};
@@ -21,12 +20,13 @@ impl OperatorDispatcher {
         let now = Instant::now();
         self.sync_names(state, liveness, now);
         let emptied = member_list::stores_to_empty(state);
-        let labelled = state.present_stores().map(|record| (record.store.peer_addr.as_str(), record.labels()));
-        self.machines = Machines::new(&self.settings.location_labels, self.aliases.clone(), labelled);
+        let (machines, balancing_waits) = machines::current(state, liveness, &self.settings.location_labels);
+        self.machines = machines;
         state.stores().for_each(|record| {
             let shall_hold_nothing = emptied.contains(&StoreId(record.store.id));
             let labels = self.location_of(record);
             self.sync_store(record, labels, liveness, shall_hold_nothing, now);
+            self.planner.map_mut().store_mut(StoreId(record.store.id)).is_warming_up |= balancing_waits;
         });
         self.planner.map_mut().weigh();
         self.planner.map_mut().set_thin_load(|id| liveness.stats(id));
@@ -87,6 +87,7 @@ impl OperatorDispatcher {
         store.unresponsive_ms = liveness.unresponsive_for(id, now).as_millis() as u64;
         store.pace = liveness.pace(id);
         store.is_warming_up = liveness.is_warming_up(id, now);
+        store.is_unreachable = speaks && self.unreachable.contains_key(&id);
         store.evicts_leaders = record.evicts_leaders;
         // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.
         store.draining = if removed { speaks } else { emptied || record.drain.is_some() };
@@ -106,7 +107,8 @@ impl OperatorDispatcher {
         }
     }
 
-    fn end(&mut self, why: &str, unwanted: impl Fn(&Operator) -> bool) {
+    /// Cancels the `unwanted` operators.
+    pub(super) fn end(&mut self, why: &str, unwanted: impl Fn(&Operator) -> bool) {
         let ended = self.planner.operators().active().filter(|operator| unwanted(operator));
         let regions: Vec<RegionId> = ended.map(|operator| operator.plan.region).collect();
         for region in regions {

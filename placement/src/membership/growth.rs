@@ -1,12 +1,12 @@
 //! Raises the replication factor as the cluster grows, unless an operator has set it (decision 0038).
 //!
 //! 1. The factor becomes three once there are three stores, and five once there are five voting servers.
-//! 2. It rises only if the stores have space for the new replicas, and if that puts no quorum on a further machine. Otherwise
-//!    `health` says what to add.
+//! 2. It rises only if the stores have space for the new replicas, and if that puts no quorum on a further machine. It does not rise to five
+//!    while there are stores beside the servers. `health` then says what to do.
 //! 3. The leader commits it with the member list, so it does not fall when a store is lost. Five returns to three only when three members
 //!    are left, because the replacement of one of five servers may pass through four.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_planner::failure_domains::HOST;
@@ -16,32 +16,31 @@ use braid_proto::pb::{ListedMember, MemberList};
 use tokio::time::sleep;
 
 use super::{change, member_list};
-use crate::context::PlacementContext;
-use crate::dispatch::OperatorDispatcher;
+use crate::context::{LeaderCache, PlacementContext};
+use crate::room::Shortfall;
 use crate::state::PlacementState;
 
 /// The factor of a cluster with at least this many stores.
 pub const REPLICAS_OF_THREE: usize = 3;
 /// The factor of a cluster with at least this many voting servers.
 pub const REPLICAS_OF_FIVE: usize = 5;
-/// Stores of one machine count as sharing a disk if their capacities are equal, and their free space differs by one part in this many of it.
-const SAME_DISK_PARTS: u64 = 100;
 /// How often the leader checks whether the cluster has grown.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A higher default replication factor that the cluster's size calls for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingGrowth {
     pub replicas: usize,
     pub obstacle: Option<GrowthObstacle>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GrowthObstacle {
-    /// Some regions are unknown, or too few stores are in service.
+    /// Some regions or the space of some stores are unknown, or too few stores are in service.
     Unavailable,
-    /// The stores lack this many bytes above their reserve.
-    Space(u64),
+    Space(Shortfall),
+    /// Stores were added for capacity, and five replicas would take two fifths of it away.
+    AddedStores,
     /// All data is on one machine, and another machine would get the quorums. Then the loss of either would stop the cluster.
     Machines,
 }
@@ -71,7 +70,7 @@ pub fn fixes_replicas(context: &PlacementContext) -> bool {
 }
 
 /// The rise of the default that is due.
-pub fn pending(context: &PlacementContext, dispatch: &OperatorDispatcher) -> Option<PendingGrowth> {
+pub fn pending(context: &PlacementContext, leader_cache: &LeaderCache) -> Option<PendingGrowth> {
     let (replicas, current) = context.replica.read(|state| {
         let list = state.member_list();
         let founded = context.setup.defaults.config.replicas;
@@ -82,22 +81,23 @@ pub fn pending(context: &PlacementContext, dispatch: &OperatorDispatcher) -> Opt
     if replicas <= current {
         return None;
     }
-    let config = &dispatch.settings().config;
-    let machine = |store: &StoreView| dispatch.location_of(&context.record(store.id)?).remove(HOST);
-    let obstacle = match dispatch.complete_map() {
-        _ if config.replicas >= replicas => None,
-        Ok(_) if config.replicas == 1 && lacks_machines(dispatch.planner().map(), machine) => {
-            Some(GrowthObstacle::Machines)
-        }
-        Ok(_) => obstacle(dispatch.planner().map(), machine, replicas, config.space_reserve),
-        Err(_) => Some(GrowthObstacle::Unavailable),
+    let (map, in_effect) = (leader_cache.map(), leader_cache.dispatch.settings().config.replicas);
+    let obstacle = match leader_cache.dispatch.complete_map() {
+        _ if in_effect >= replicas => None,
+        _ if replicas == REPLICAS_OF_FIVE && has_added_stores(context) => Some(GrowthObstacle::AddedStores),
+        Ok(_) if in_effect == 1 && lacks_machines(map) => Some(GrowthObstacle::Machines),
+        Ok(_) if map.in_service().count() >= replicas => match leader_cache.shortfall(replicas, &[]) {
+            Ok(shortfall) => shortfall.map(GrowthObstacle::Space),
+            Err(_) => Some(GrowthObstacle::Unavailable),
+        },
+        _ => Some(GrowthObstacle::Unavailable),
     };
     Some(PendingGrowth { replicas, obstacle })
 }
 
 /// The same, if it would add replicas. A setting of the administrator overrides the default.
-pub fn pending_replicas(context: &PlacementContext, dispatch: &OperatorDispatcher) -> Option<PendingGrowth> {
-    pending(context, dispatch).filter(|_| context.replica.read(member_list::replicas_set).is_none())
+pub fn pending_replicas(context: &PlacementContext, leader_cache: &LeaderCache) -> Option<PendingGrowth> {
+    pending(context, leader_cache).filter(|_| context.replica.read(member_list::replicas_set).is_none())
 }
 
 fn stored(member_list: &MemberList) -> (u32, bool) {
@@ -106,7 +106,7 @@ fn stored(member_list: &MemberList) -> (u32, bool) {
 
 /// What should be [`stored`] now.
 fn next(context: &PlacementContext, term: Term) -> (u32, bool) {
-    let rise = pending(context, &context.leader_cache(term).dispatch).filter(|growth| growth.obstacle.is_none());
+    let rise = pending(context, &context.leader_cache(term)).filter(|growth| growth.obstacle.is_none());
     let fixes = fixes_replicas(context);
     context.replica.read(|state| {
         let (grown, is_fixed) = stored(state.member_list());
@@ -147,47 +147,21 @@ fn target_for(state: &PlacementState, members: &[ListedMember]) -> usize {
     }
 }
 
+/// Whether some store is not that of a server.
+fn has_added_stores(context: &PlacementContext) -> bool {
+    let members = context.members();
+    context
+        .replica
+        .read(|state| state.present_stores().any(|store| members.iter().all(|member| member.name != store.name)))
+}
+
 /// See [`GrowthObstacle::Machines`].
-fn lacks_machines(map: &RegionMap, machine: impl Fn(&StoreView) -> Option<String> + Copy) -> bool {
+fn lacks_machines(map: &RegionMap) -> bool {
+    let machine = |store: &StoreView| store.labels.get(HOST).cloned();
     let holding: BTreeSet<_> = map.stores().filter(|store| !store.replicas.is_empty()).map(machine).collect();
     let (own, others): (Vec<_>, Vec<_>) = map.in_service().map(machine).partition(|host| holding.contains(host));
     let (stores, other_machines) = (own.len() + others.len(), BTreeSet::from_iter(others).len());
     holding.len() == 1 && stores >= REPLICAS_OF_THREE && own.len() + other_machines < REPLICAS_OF_THREE
-}
-
-/// Why the stores cannot hold this many replicas of every region.
-fn obstacle(
-    map: &RegionMap,
-    machine: impl Fn(&StoreView) -> Option<String>,
-    replicas: usize,
-    reserve: f64,
-) -> Option<GrowthObstacle> {
-    if map.in_service().count() < replicas {
-        return Some(GrowthObstacle::Unavailable);
-    }
-    let data: u64 = map.regions().map(|region| region.reported.bytes).sum();
-    let mut alike: BTreeMap<_, Vec<&StoreView>> = BTreeMap::new();
-    map.in_service().for_each(|store| alike.entry((machine(store), store.capacity_bytes)).or_default().push(store));
-    let mut room = 0;
-    for stores in alike.values_mut() {
-        stores.sort_by_key(|store| store.available_bytes);
-        let may_share_disk = |one: &&StoreView, next: &&StoreView| {
-            next.available_bytes - one.available_bytes <= one.capacity_bytes / SAME_DISK_PARTS
-        };
-        room += stores.chunk_by(may_share_disk).map(|stores| room_on_disk(stores, data, reserve)).sum::<u64>();
-    }
-    let missing = (data * replicas as u64).saturating_sub(room);
-    (missing > 0).then_some(GrowthObstacle::Space(missing))
-}
-
-/// How many bytes of replicas the stores of one disk can hold together. No store holds more than one copy of all `data`.
-fn room_on_disk(stores: &[&StoreView], data: u64, reserve: f64) -> u64 {
-    let held: u64 = stores.iter().map(|store| store.held.reported_bytes).sum();
-    let spare = match stores[0].capacity_bytes {
-        0 => u64::MAX,
-        capacity => stores[0].available_bytes.saturating_sub((capacity as f64 * reserve) as u64),
-    };
-    held.saturating_add(spare).min(data * stores.len() as u64)
 }
 
 #[cfg(test)]
@@ -196,7 +170,7 @@ mod tests {
     use braid_control::pb::placement_command::Op;
     use braid_planner::ReportedRegion;
     use braid_proto::id::{PeerId, StoreId};
-    use braid_proto::pb::{Peer, Region, RegionEpoch};
+    use braid_proto::pb::{Peer, Region};
 
     use super::*;
 
@@ -248,28 +222,7 @@ mod tests {
             }
             let region = Region { id: 1, peers: vec![Peer::voter(1, 1)], ..Region::default() };
             map.on_leader_report(ReportedRegion { leader: PeerId(1), region, ..Default::default() }, 0);
-            assert_eq!(lacks_machines(&map, |store| store.labels.get(HOST).cloned()), lacks, "{machines}");
+            assert_eq!(lacks_machines(&map), lacks, "{machines}");
         }
-    }
-
-    #[test]
-    fn the_factor_rises_only_if_the_replicas_fit_above_the_reserve() {
-        let obstacle_on = |is_one_machine: bool, available: &[u64]| {
-            let mut map = RegionMap::new(Vec::new());
-            for (id, available) in (1..).map(StoreId).zip(available) {
-                map.put_store(id, BTreeMap::new(), 1.0);
-                map.set_space(id, 1_000, *available);
-            }
-            let (epoch, peers) = (Some(RegionEpoch { conf_ver: 1, version: 1 }), vec![Peer::voter(1, 1)]);
-            let region = Region { id: 1, epoch, peers, ..Region::default() };
-            map.on_leader_report(ReportedRegion { leader: PeerId(1), region, bytes: 300, ..Default::default() }, 0);
-            obstacle(&map, |store| (!is_one_machine).then(|| store.title()), 3, 0.1)
-        };
-        let obstacle_with = |available: &[u64]| obstacle_on(false, available);
-        assert_eq!(obstacle_on(true, &[600, 601, 600]), Some(GrowthObstacle::Space(100)), "one disk");
-        assert_eq!(obstacle_on(true, &[100, 400, 500]), None, "three disks");
-        assert_eq!(obstacle_with(&[0, 400, 400]), None);
-        assert_eq!(obstacle_with(&[700, 1_000, 350]), Some(GrowthObstacle::Space(50)));
-        assert_eq!(obstacle_with(&[700, 1_000]), Some(GrowthObstacle::Unavailable));
     }
 }

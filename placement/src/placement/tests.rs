@@ -43,6 +43,7 @@ mod revisions;
 mod room;
 mod scheduling;
 mod stores;
+mod unreachable;
 mod upgrade;
 mod users;
 

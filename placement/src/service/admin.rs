@@ -99,7 +99,7 @@ impl Admin for AdminService {
             answer.stores = stores::list(context, term);
             answer.gathering = context.leader_cache(term).dispatch.planner().gathering().unwrap_or_default();
             answer.room = Some(context.leader_cache(term).room());
-            let members = members::last_known(context, term);
+            let members = members::last_known(context, term).await;
             answer.tolerance = tolerance::evaluate(context, &context.leader_cache(term), &members);
         })
     }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use braid_common::peer_credential::{CallerProof, is_same_secret};
-use braid_common::pool::PoolPeer;
+use braid_common::pool::{PoolPeer, explain};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::pb::address_proof_client::AddressProofClient;
 use braid_proto::pb::credentials_server::Credentials;
@@ -53,15 +53,22 @@ fn is_recorded(context: &PlacementContext, peer_addr: &str) -> bool {
     !peer_addr.is_empty() && (is_listed || context.has_process_at(peer_addr))
 }
 
-/// Whether the process at `peer_addr` has sent `nonce`. The connection is new, because a name may lead to another process by now.
 async fn confirms(peer_addr: &str, nonce: Bytes) -> bool {
-    let asked = async {
-        let mut client = AddressProofClient::new(PoolPeer::at(peer_addr).connect().await.ok()?);
-        Some(client.confirm_nonce(ConfirmNonceRequest { nonce }).await.ok()?.into_inner().is_own)
-    };
-    let is_own = tokio::time::timeout(plus_round_trips(CONFIRM_TIMEOUT), Box::pin(asked)).await == Ok(Some(true));
+    let is_own = call_back(peer_addr, nonce).await.is_ok();
     if is_own {
         tracing::info!(peer_addr, "gave the credential of the peer ports to a process at a recorded address");
     }
     is_own
+}
+
+/// Checks that the process at `peer_addr` has sent `nonce`. The connection is new, because a name may lead to another process by now.
+pub(super) async fn call_back(peer_addr: &str, nonce: Bytes) -> Result<(), String> {
+    let asked = async {
+        let mut client =
+            AddressProofClient::new(PoolPeer::at(peer_addr).connect().await.map_err(|error| explain(&error))?);
+        let answer = client.confirm_nonce(ConfirmNonceRequest { nonce }).await.map_err(|status| explain(&status))?;
+        answer.into_inner().is_own.then_some(()).ok_or_else(|| "another process responds there".to_owned())
+    };
+    let answer = tokio::time::timeout(plus_round_trips(CONFIRM_TIMEOUT), Box::pin(asked)).await;
+    answer.map_err(|_| "no response".to_owned())?
 }

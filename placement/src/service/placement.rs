@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use braid_common::generation::Generation;
 use braid_common::version_tracker::PeerRelease;
-use braid_control::pb::AdmitStore;
 use braid_control::pb::placement_command::Op;
+use braid_control::pb::{AdmitStore, SetStore};
 use braid_planner::map::RegionView;
+use braid_proto::cluster_version::Gate;
 use braid_proto::id::{ClusterId, Incarnation, RegionId, Revision, StoreId, Term};
 use braid_proto::length_limits::{NAME_BYTES_MAX, check_labels, check_length};
 use braid_proto::pb::placement_server::Placement;
@@ -22,6 +23,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::credentials::call_back;
 use crate::backup_state;
 use crate::compaction::{self, CompactionFailure};
 use crate::context::PlacementContext;
@@ -90,6 +92,9 @@ impl PlacementService {
             || self.release_refusal(term, &request.name, release).map(RegisterFailure::Rejected).map_or(Ok(()), Err);
         check_release()?;
         let id = StoreId(request.store_id);
+        if !id.is_valid() && !request.nonce.is_empty() {
+            call_back(&request.peer_addr, request.nonce.clone()).await.map_err(RegisterFailure::Unreachable)?;
+        }
         if let Some(removed) = self.context.record(id).filter(|record| record.removed.is_some()) {
             return self.readmit_removed(term, &removed, request).map(|id| self.joined(term, id));
         }
@@ -105,6 +110,7 @@ impl PlacementService {
             labels: request.labels.clone(),
             version: request.version.clone(),
             replaces: Vec::new(),
+            kernel: if self.context.cluster_version().allows(Gate::Since0_8) { request.kernel } else { 0 },
         };
         if self.context.record(id).is_some_and(|known| known.store.peer_addr != request.peer_addr) && request.life != 0
         {
@@ -380,6 +386,8 @@ impl PlacementService {
 enum RegisterFailure {
     Rejected(String),
     Retry(String),
+    /// A new store does not respond at the address that it advertises.
+    Unreachable(String),
 }
 
 #[tonic::async_trait]
@@ -394,16 +402,23 @@ impl Placement for PlacementService {
         let Some(term) = term else {
             return Ok(Response::new(RegisterStoreResponse { header: Some(header), ..Default::default() }));
         };
-        let answer = match self.admit(term, &request, release).await {
+        let mut answer = RegisterStoreResponse { header: Some(header), ..Default::default() };
+        match self.admit(term, &request, release).await {
             Ok(id) => {
                 observe::registered(&self.context, term, id, &request);
-                RegisterStoreResponse { header: Some(header), store_id: id.0, failed: String::new() }
+                answer.store_id = id.0;
             }
-            Err(RegisterFailure::Rejected(failed)) => {
-                RegisterStoreResponse { header: Some(header), store_id: 0, failed }
-            }
+            Err(RegisterFailure::Rejected(failed)) => answer.failed = failed,
             Err(RegisterFailure::Retry(why)) => return Err(Status::unavailable(why)),
-        };
+            Err(RegisterFailure::Unreachable(why)) => {
+                answer.is_unreachable = true;
+                answer.failed = format!(
+                    "the placement leader cannot reach it at {} ({why}); set --advertise-peer-urls to an address that leads from all \
+                     other processes to its --listen-peer-urls, and check firewalls and peer certificates",
+                    request.peer_addr
+                );
+            }
+        }
         Ok(Response::new(answer))
     }
 
@@ -446,6 +461,12 @@ impl Placement for PlacementService {
         // Data of 0.1.0 (508803b) can have stores whose ids are not bound. If this fails, the next heartbeat repeats it.
         if let Some(binding) = self.context.binding(id).filter(|_| self.is_member(id)) {
             self.context.replica.propose_then(term, binding, Box::new(drop));
+        }
+        // A store that has registered before the rise. If this fails, the next heartbeat repeats it.
+        let lacks_kernel = record.kernel == 0 && beat.kernel != 0 && record.removed.is_none();
+        if lacks_kernel && self.context.cluster_version().allows(Gate::Since0_8) {
+            let set = SetStore { store_id: id.0, kernel: beat.kernel, ..SetStore::default() };
+            self.context.replica.propose_then(term, Op::SetStore(set), Box::new(drop));
         }
         let (stores_version, has_lost_writes) = (beat.stores_version, beat.has_lost_writes);
         let own_floor = beat.history_floor;

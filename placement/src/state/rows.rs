@@ -359,6 +359,7 @@ fn stored_store(record: &StoreRecord) -> StoredStore {
         set_labels: stored_labels(&record.set_labels),
         weight: Some(record.weight),
         evicts_leaders: record.evicts_leaders,
+        kernel: record.kernel,
         drain: record.drain.map(drain),
         removed: record.removed.clone(),
     }
@@ -386,6 +387,7 @@ fn store(stored: StoredStore) -> StoreRecord {
         set_labels: labels(stored.set_labels),
         weight: stored.weight.unwrap_or(1.0),
         evicts_leaders: stored.evicts_leaders,
+        kernel: stored.kernel,
         drain: stored.drain.map(drain),
         removed: stored.removed,
     }

@@ -27,6 +27,8 @@ pub struct StoreRecord {
     pub evicts_leaders: bool,
     /// Set while it is being drained.
     pub drain: Option<DrainRecord>,
+    /// Identifies the kernel on which it has last started; 0: unknown.
+    pub kernel: u64,
     /// Why it was removed. It receives no more replicas, and is rejected as soon as no region depends on it.
     pub removed: Option<String>,
 }
@@ -41,16 +43,16 @@ pub struct DrainRecord {
 }
 
 impl StoreRecord {
-    fn new(store: Store, name: String) -> Self {
-        let set_labels = BTreeMap::new();
+    fn new(id: u64, admit: &AdmitStore) -> Self {
         Self {
-            store,
-            name,
+            store: store_from_admission(admit, id),
+            name: admit.name.clone(),
             held_peers: false,
-            set_labels,
+            set_labels: BTreeMap::new(),
             weight: 1.0,
             evicts_leaders: false,
             drain: None,
+            kernel: admit.kernel,
             removed: None,
         }
     }
@@ -70,7 +72,8 @@ impl StoreRecord {
     }
 
     fn rejoined(&self, admit: &AdmitStore) -> Self {
-        Self { store: store_from_admission(admit, self.store.id), name: admit.name.clone(), ..self.clone() }
+        let Self { store, name, kernel, .. } = Self::new(self.store.id, admit);
+        Self { store, name, kernel, ..self.clone() }
     }
 }
 
@@ -100,10 +103,7 @@ impl PlacementState {
             }
             Some(known) => (known.rejoined(admit), vec![]),
             None if admit.store_id != 0 => return rejected(format!("no store {}", StoreId(admit.store_id))),
-            None => {
-                let id = self.take_ids(1);
-                (StoreRecord::new(store_from_admission(admit, id), admit.name.clone()), vec![StateRow::Cluster])
-            }
+            None => (StoreRecord::new(self.take_ids(1), admit), vec![StateRow::Cluster]),
         };
         let id = StoreId(record.store.id);
         // Only entries from before 0.1.0 have any. An unresponsive store is no longer removed because another one has its name.
@@ -125,8 +125,7 @@ impl PlacementState {
             if !(1..self.next_id).contains(&id.0) {
                 return rejected(format!("no store {id}"));
             }
-            let record = StoreRecord::new(store_from_admission(admit, id.0), admit.name.clone());
-            self.stores.insert(id, StoreRecord { held_peers: true, ..record });
+            self.stores.insert(id, StoreRecord { held_peers: true, ..StoreRecord::new(id.0, admit) });
         }
         self.admit_store(admit)
     }
@@ -150,6 +149,9 @@ impl PlacementState {
         record.set_labels.extend(set.labels);
         record.weight = set.weight.unwrap_or(record.weight);
         record.evicts_leaders = set.evict_leaders.unwrap_or(record.evicts_leaders);
+        if record.kernel == 0 {
+            record.kernel = set.kernel;
+        }
         if record.evicts_leaders {
             // The admin service shows the eviction under this name.
             record.set_labels.remove(EVICT_LABEL.0);

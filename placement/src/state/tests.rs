@@ -24,6 +24,7 @@ fn admit(store_id: u64, name: &str, addr: &str) -> AdmitStore {
         labels,
         version: "0.1.0".into(),
         replaces: vec![],
+        kernel: 7,
     }
 }
 

@@ -258,6 +258,24 @@ pub fn disk(path: &Path) -> io::Result<DiskBytes> {
     Ok(DiskBytes { total, free, available })
 }
 
+/// Identifies the running kernel until the next boot. Containers share it with their host, whereas virtual machines from one image do not.
+/// It is 0 if the system does not tell, and in a simulation, whose machines all run on one kernel.
+pub fn kernel() -> u64 {
+    static KERNEL: OnceLock<u64> = OnceLock::new();
+    let read = || {
+        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let bits = u128::from_str_radix(&boot_id.trim().replace('-', ""), 16).ok()?;
+        Some((bits >> 64) as u64 ^ bits as u64)
+    };
+    if is_simulated() { 0 } else { *KERNEL.get_or_init(|| read().unwrap_or(0)) }
+}
+
+/// Identifies the file system that holds `path` among those of all machines; 0: unknown.
+pub fn disk_id(path: &Path) -> u64 {
+    let device = || Some(std::os::unix::fs::MetadataExt::dev(&path.metadata().ok()?));
+    if kernel() == 0 { 0 } else { device().map_or(0, |device| kernel() ^ device) }
+}
+
 /// How much of its CPU a simulated machine uses, or 0 if it does not tell.
 pub(crate) fn cpu_percent() -> u32 {
     here().map_or(0, |simulated| simulated.cpu_percent())

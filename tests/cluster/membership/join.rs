@@ -3,7 +3,7 @@
 use braid_loadtest::cluster::ProcessRole;
 
 use crate::faults::kill::wait_fully_replicated;
-use crate::harness::{TestCluster, stop, texts, wait_for};
+use crate::harness::{TestCluster, free_url, stop, texts, wait_for};
 
 fn stores(cluster: &TestCluster) -> Vec<serde_json::Value> {
     let listed = cluster.admin_output(&["store", "list", "--output", "json"]);
@@ -50,4 +50,44 @@ fn a_store_needs_a_name_a_folder_and_the_address_of_any_server() {
     wait_for("a replica on a new store", || {
         stores(&cluster).into_iter().find(|store| is_new(store) && store["regions"] == 1)
     });
+}
+
+#[test]
+fn a_store_that_nobody_can_reach_is_refused_and_later_gets_no_replicas() {
+    let mut cluster = TestCluster::servers_of(1, &[]);
+    let (server, listen, nowhere) = (cluster.metrics_of("n1"), free_url(), free_url());
+    let start = |cluster: &mut TestCluster, process: &str, name: &str, listen: &str, advertise: &str| {
+        let mut args =
+            texts(&["store", "--name", name, "--data-dir", &cluster.path(name), "--placement-endpoints", &server]);
+        args.extend(texts(&["--listen-peer-urls", listen, "--advertise-peer-urls", advertise]));
+        cluster.spawn(process, args);
+    };
+    start(&mut cluster, "closed", "disk2", &listen, &nowhere);
+    start(&mut cluster, "taken", "disk3", &free_url(), &server);
+    for (process, why) in [("closed", "refused"), ("taken", "another process responds there")] {
+        let status = wait_for("the store to exit", || cluster.process(process).exit_status().expect("it is a child"));
+        let last = cluster.process(process).log_tail(1);
+        assert!(!status.success() && last.contains(why) && last.contains("--advertise-peer-urls"), "{last}");
+    }
+    assert_eq!(stores(&cluster).len(), 1, "they leave no record");
+
+    let state = |cluster: &TestCluster| {
+        Some(stores(cluster).into_iter().find(|store| store["name"] == "disk2")?["state"].clone())
+    };
+    start(&mut cluster, "corrected", "disk2", &listen, &listen);
+    wait_for("the store to report", || {
+        stores(&cluster)
+            .into_iter()
+            .find(|store| store["name"] == "disk2" && store["capacity_bytes"].as_u64() > Some(0))
+    });
+    stop(cluster.process("corrected"));
+    start(&mut cluster, "moved", "disk2", &listen, &nowhere);
+    wait_for("the store to be unreachable", || state(&cluster).filter(|state| state == "unreachable"));
+    let health = cluster.admin_output(&["health"]);
+    let said = String::from_utf8_lossy(&health.stdout);
+    assert!(!health.status.success() && said.contains("cannot be reached by the placement leader"), "{said}");
+    stop(cluster.process("moved"));
+    start(&mut cluster, "back", "disk2", &listen, &listen);
+    wait_for("the cluster to be healthy", || cluster.admin_output(&["health"]).status.success().then_some(()));
+    wait_for("the store to be up", || state(&cluster).filter(|state| state == "up"));
 }

@@ -109,6 +109,8 @@ pub struct StoreView {
     pub full: bool,
     /// It has set all its replicas aside, and regions still miss them. They could not come back beside new ones, so it takes none.
     pub is_set_aside: bool,
+    /// It sends heartbeats, but others cannot connect to it. It gets no replicas and no leaders, and adds no room.
+    pub is_unreachable: bool,
     /// Its last heartbeat announced a shutdown.
     pub is_stopping: bool,
     /// The store reports that new connections between it and other stores fail, so other stores lead its regions.
@@ -171,6 +173,7 @@ impl StoreView {
             leader_exclusion: None,
             full: false,
             is_set_aside: false,
+            is_unreachable: false,
             is_stopping: false,
             new_connections_fail: false,
             full_at_bytes: 0,
@@ -210,7 +213,7 @@ impl StoreView {
 
     /// Whether it may receive leaders and replicas, apart from limits and space.
     pub fn is_in_service(&self) -> bool {
-        self.is_up() && !self.draining
+        self.is_up() && !self.draining && !self.is_unreachable
     }
 
     /// Whether it may receive leaders, apart from limits.

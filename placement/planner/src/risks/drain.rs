@@ -8,8 +8,6 @@ use braid_proto::text::counted;
 use super::{ClusterLists, RiskKind, is_full, is_up};
 use crate::failure_domains::{self, Labels};
 
-mod space;
-
 /// A store that has been unresponsive for this many seconds gets no replicas, although it still counts as up.
 const SILENT_SECONDS: u64 = 3;
 
@@ -27,9 +25,7 @@ pub(super) fn judge(lists: &ClusterLists, ids: &[StoreId]) -> (String, Vec<Risk>
         ),
     };
     let too_few = risk_of_too_few(lists, ids).filter(|_| replicas > 0);
-    // A command may repeat a drain, only to follow it.
-    let space = drained().any(|store| store.drain.is_none()).then(|| space::risk(lists, ids)).flatten();
-    (effect, [too_few, space, risk_to_failure_domains(lists, ids)].into_iter().flatten().collect())
+    (effect, [too_few, risk_to_failure_domains(lists, ids)].into_iter().flatten().collect())
 }
 
 /// Too few of the remaining stores respond. If too few stores remain at all, placement rejects the drain.

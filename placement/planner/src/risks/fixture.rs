@@ -20,7 +20,6 @@ impl ClusterLists {
             regions: Vec::new(),
             replicas: 3,
             location_labels: vec!["zone".to_owned(), "rack".to_owned()],
-            space_reserve: 0.1,
         }
     }
 

@@ -8,7 +8,7 @@ use braid_proto::quota::escape;
 use braid_proto::text::counted;
 use bytes::Bytes;
 
-use super::{ClusterLists, RiskKind, is_removed, is_up, listed, voters};
+use super::{ClusterLists, RiskKind, is_in_process_of, is_removed, is_up, listed, voters};
 
 /// The effect and the risks of removing `store` for good.
 pub(super) fn of_store(lists: &ClusterLists, store: StoreId) -> (String, Vec<Risk>) {
@@ -61,9 +61,23 @@ pub(super) fn of_store(lists: &ClusterLists, store: StoreId) -> (String, Vec<Ris
         None if risks.is_empty() => "It holds no replicas.".to_owned(),
         None => String::new(),
     };
+    risks.extend(risk_to_server(lists, store));
     let never = "The store can never rejoin: once no region needs it, its data directory is rejected.";
     risks.push(RiskKind::Irreversible.error(never.to_owned()));
     (effect, risks)
+}
+
+/// A server cannot start once its store is removed. That is no risk if the server has another store, because it has lost its directory.
+fn risk_to_server(lists: &ClusterLists, id: StoreId) -> Option<Risk> {
+    let store = lists.stores.get(&id)?;
+    let name = &lists.members.iter().find(|member| is_in_process_of(store, member) && member.name == store.name)?.name;
+    let has_other = lists.stores.iter().any(|(other, state)| *other != id && state.name == *name && !is_removed(state));
+    (!has_other).then(|| {
+        RiskKind::Quorum.error(format!(
+            "{name} is a server: it stays a voter of the placement group, but cannot start with its data directory again. To remove the \
+             whole server, run `etcdctl member remove` instead."
+        ))
+    })
 }
 
 /// The effect and the risks of changing the replication factor to `replicas`.
@@ -116,7 +130,7 @@ fn keys(region: &Region) -> String {
 
 #[cfg(test)]
 mod tests {
-    use braid_control::pb::RegionState;
+    use braid_control::pb::{MemberState, RegionState};
 
     use super::*;
     use crate::risks::fixture::kinds;
@@ -153,6 +167,22 @@ mod tests {
         assert_eq!(kinds(&risks), ["error irreversible"]);
         lists.store(6).state = "disconnected".to_owned();
         assert_eq!(kinds(&of_store(&lists, StoreId(3)).1), ["error too_few_stores", "error irreversible"]);
+    }
+
+    #[test]
+    fn removing_the_only_store_of_a_server_names_member_remove() {
+        let mut lists = cluster();
+        lists.members.push(MemberState {
+            name: "n3".to_owned(),
+            peer_addr: "h3:1".to_owned(),
+            ..MemberState::default()
+        });
+        let risks = of_store(&lists, StoreId(3)).1;
+        assert_eq!(kinds(&risks), ["error quorum", "error irreversible"]);
+        assert!(risks[0].text.starts_with("n3 is a server") && risks[0].text.contains("`etcdctl member remove`"));
+        assert_eq!(kinds(&of_store(&lists, StoreId(5)).1), ["error irreversible"]);
+        lists.store(6).name = "n3".to_owned();
+        assert_eq!(kinds(&of_store(&lists, StoreId(3)).1), ["error irreversible"], "the server has a new store");
     }
 
     #[test]

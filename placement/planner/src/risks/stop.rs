@@ -5,7 +5,7 @@
 //! 2. A voter counts if it responds, has caught up and can write to its disk. A voter does not count if its store is removed or shutting
 //!    down, because such a store may be switched off at any time.
 //! 3. One of the remaining voters must be able to lead: together with the voters that it reaches in both directions, it is a majority. A
-//!    link counts as broken as soon as either end says so.
+//!    link counts as broken as soon as either end says so, as in `health`.
 //! 4. A region that is being moved needs that majority in every set of voters that it can have next.
 //! 5. A region that accepts puts must also keep a quorum with space.
 //! 6. While some keys have no known leader, they may depend on any store (rule K2).
@@ -15,12 +15,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use braid_control::pb::{MemberState, Processes, Risk, StopProcesses, StoreState};
+use braid_control::pb::{MemberState, Processes, Risk, StopProcesses};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionReport, StorePace};
 use braid_proto::text::counted;
 
-use super::{ClusterLists, RiskKind, is_full, is_removed, is_up, listed};
+use super::{ClusterLists, RiskKind, is_full, is_in_process_of, is_removed, is_up, listed};
 
 /// Two heartbeats of a store. By then, leaders also know what a restarted store lacks.
 pub const REPORT_AGE: Duration = Duration::from_secs(2);
@@ -146,10 +146,6 @@ fn resolve(lists: &ClusterLists, processes: Option<&Processes>) -> Result<Proces
     Ok(ids)
 }
 
-fn is_in_process_of(store: &StoreState, member: &MemberState) -> bool {
-    store.store.as_ref().is_some_and(|store| store.peer_addr == member.peer_addr)
-}
-
 fn risk_to_placement(lists: &ClusterLists, stopped: Stopped<'_>, without: &BTreeSet<u64>) -> Option<Risk> {
     let flaw = |member: &MemberState| {
         let flaws = [
@@ -227,6 +223,7 @@ fn store_voter<'a>(lists: &'a ClusterLists, id: StoreId, without: &BTreeSet<u64>
     let flaws = [
         (is_removed(store), "is removed, and its replicas are not rebuilt yet"),
         (without.contains(&id.0), WILL_BE_DOWN),
+        (store.state == "unreachable", "cannot be reached"),
         (!is_up(store) || store.seconds_since_heartbeat >= REPORT_AGE.as_secs(), "is unresponsive"),
         (store.stats.as_ref().is_some_and(|stats| stats.is_stopping), "is shutting down"),
     ];

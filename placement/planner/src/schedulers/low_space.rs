@@ -188,6 +188,8 @@ impl<'a> SpaceTargets<'a> {
             "the disks of its regions' leaders have no space to prepare a raft snapshot: free some space"
         } else if regions.iter().any(|region| self.fitting(region, region.reported.bytes).next().is_some()) {
             "location labels exclude the stores with free space: add a store"
+        } else if self.pass.map.in_service().any(|store| self.pass.config.spares(store)) {
+            select_store::ONLY_COPIES
         } else if self.stores.is_empty() || regions.iter().any(|region| self.fitting(region, 0).next().is_some()) {
             "no other store has free space: add a store"
         } else {

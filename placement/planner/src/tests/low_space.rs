@@ -137,6 +137,18 @@ fn a_full_store_gives_away_only_what_frees_its_reserve() {
 }
 
 #[test]
+fn a_store_that_would_hold_the_only_replica_is_not_said_to_lack_space() {
+    let mut cluster = Cluster::new(&[480], 0, 0);
+    cluster.sim.add_regions(2, |_, _| (vec![1], 240 * MIB, ReportedLoad::default()));
+    let config = PlannerConfig { replicas: 1, keeps_only_copies: true, ..cluster.sim.planner.config().clone() };
+    cluster.sim.planner.configure(config).expect("a valid configuration");
+    cluster.add_store(4_000);
+    cluster.settle();
+    let status = cluster.sim.status(SchedulerKind::Room);
+    assert!(status.ends_with(crate::select_store::ONLY_COPIES), "{status}");
+}
+
+#[test]
 fn one_new_store_relieves_three_full_ones_however_few_the_regions_are() {
     for regions in [1, 2, 3, 20] {
         let mut cluster = Cluster::new(&[480; 3], regions, 480 / regions as u64);

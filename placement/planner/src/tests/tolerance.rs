@@ -94,8 +94,8 @@ impl Layout {
         };
         let described: Vec<(u64, String, Labels)> =
             self.stores.iter().map(|(id, store)| (*id, format!("10.0.0.{}:{id}", store.machine), own(store))).collect();
-        let known = described.iter().map(|(_, peer_addr, own)| (peer_addr.as_str(), own.clone()));
-        let machines = Machines::new(self.sim.planner.map().location_labels(), BTreeMap::new(), known);
+        let known = described.iter().map(|(_, peer_addr, own)| (peer_addr.as_str(), 0, own.clone()));
+        let machines = Machines::new(self.sim.planner.map().location_labels(), known.collect());
         for (id, peer_addr, own) in described {
             self.sim.add_store(id, machines.locate(&peer_addr, own), 1.0);
         }

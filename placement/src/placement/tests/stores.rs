@@ -14,7 +14,7 @@ use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, EpochMismatch, HashResponse,
     HashedPiece, LeaderCause, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Refusal, Region, RegionEpoch,
     RegionReport, RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, Store, StoreHeartbeatRequest,
-    StoreStats, TransferLeaderRequest, TransferLeaderResponse, region_request, region_response,
+    StoreLink, StoreStats, TransferLeaderRequest, TransferLeaderResponse, region_request, region_response,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use crate::store_admin::{OrderError, OrderResult, StoreOrders};
 
 /// The size of each region.
 pub const REGION_BYTES: u64 = 8 << 20;
-const CAPACITY: u64 = 100 << 30;
+pub const CAPACITY: u64 = 100 << 30;
 
 #[derive(Default)]
 pub struct FakeStores(Mutex<Inner>);
@@ -56,6 +56,12 @@ struct Inner {
     refuses_reads: bool,
     /// The available bytes of the stores whose disks have other files too.
     available: BTreeMap<u64, u64>,
+    /// The disks of the stores that report one.
+    disks: BTreeMap<u64, u64>,
+    /// The kernels of the stores that report one.
+    kernels: BTreeMap<u64, u64>,
+    /// The stores to which no connection can be made: by the given store, or by placement.
+    blocked: BTreeSet<(Option<u64>, u64)>,
 }
 
 #[derive(Clone)]
@@ -128,6 +134,23 @@ impl FakeStores {
         self.0.lock().available.insert(store, bytes);
     }
 
+    pub fn set_disk(&self, store: u64, disk: u64) {
+        self.0.lock().disks.insert(store, disk);
+    }
+
+    pub fn set_kernel(&self, store: u64, kernel: u64) {
+        self.0.lock().kernels.insert(store, kernel);
+    }
+
+    /// Connections `from` a store, or else from placement, to `store` fail. A store reports that only while it shares a region with it.
+    pub fn block(&self, from: Option<u64>, store: u64) {
+        self.0.lock().blocked.insert((from, store));
+    }
+
+    pub fn unblock_all(&self) {
+        self.0.lock().blocked.clear();
+    }
+
     /// How many orders have changed peers or merged regions.
     pub fn changes(&self) -> usize {
         self.0.lock().changes
@@ -155,7 +178,14 @@ impl FakeStores {
         };
         let leaders: Vec<RegionReport> = led.map(report).collect();
         let used_bytes = REGION_BYTES * inner.regions.len() as u64;
+        let shares_region = |other: u64| {
+            inner.regions.values().any(|led| [store, other].iter().all(|id| led.region.peer_on(StoreId(*id)).is_some()))
+        };
+        let missed = inner.blocked.iter().filter(|(from, to)| *from == Some(store) && shares_region(*to));
+        let links = missed.map(|(_, to)| StoreLink { store_id: *to, not_reached_seconds: 9, not_heard_seconds: 0 });
         StoreHeartbeatRequest {
+            links: links.collect(),
+            kernel: inner.kernels.get(&store).copied().unwrap_or(0),
             cluster_id: CLUSTER.0,
             store_id: store,
             incarnation: 1,
@@ -164,6 +194,7 @@ impl FakeStores {
                 capacity_bytes: CAPACITY,
                 available_bytes: inner.available.get(&store).copied().unwrap_or(CAPACITY - used_bytes),
                 used_bytes,
+                disk_id: inner.disks.get(&store).copied().unwrap_or(0),
                 ..StoreStats::default()
             }),
             leaders,
@@ -400,6 +431,12 @@ impl Inner {
 }
 
 impl StoreOrders for FakeStores {
+    fn check_connection(&self, store: &Store, onward: Option<StoreId>, _: Duration) -> OrderResult<()> {
+        let (inner, target) = (self.0.lock(), onward.map_or(store.id, |onward| onward.0));
+        let fails = inner.down.contains(&target) || inner.blocked.contains(&(onward.map(|_| store.id), target));
+        Box::pin(std::future::ready(if fails { Err(OrderError::new(StoreId(store.id), "refused")) } else { Ok(()) }))
+    }
+
     fn query_replica(&self, store: &Store, _: ClusterId, request: RegionRequest) -> OrderResult<RegionResponse> {
         self.answer(store, |inner| {
             if let Some(region_request::Op::Read(read)) = &request.op {

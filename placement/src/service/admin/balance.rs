@@ -35,7 +35,7 @@ pub async fn run(context: &PlacementContext, term: Term) -> Result<BalanceRespon
         let is_current = dispatch.forecast.as_ref().is_some_and(|(_, until_ms)| dispatch.now_ms() < *until_ms);
         let projection =
             (!found.balanced).then(|| (!is_current).then(|| dispatch.planner().project(dispatch.now_ms())));
-        if let Some(growth) = growth::pending_replicas(context, dispatch)
+        if let Some(growth) = growth::pending_replicas(context, &leader_cache)
             && growth.obstacle != Some(GrowthObstacle::Unavailable)
         {
             found.balanced &= growth.obstacle.is_some();

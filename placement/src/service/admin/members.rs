@@ -9,6 +9,7 @@ use braid_proto::cluster_version::Release;
 use braid_proto::election_timing;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{MemberResponse, PlacementHeader, RegionReport};
+use braid_world::world;
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -50,16 +51,23 @@ fn lacking_users(context: &PlacementContext, term: Term) -> BTreeSet<u64> {
     proxies.filter(|proxy| proxy.lacks_users_for.is_some()).map(|proxy| proxy.member.member_id).collect()
 }
 
-/// The members as their leader knows them without asking: by the group's replication, and by the heartbeats of their stores.
-pub fn last_known(context: &PlacementContext, term: Term) -> Vec<MemberState> {
+/// The members as their leader knows them without waiting for those that are down: by the group's replication, and by the heartbeats of
+/// their stores. Only members without a store are asked, for their kernel.
+pub async fn last_known(context: &PlacementContext, term: Term) -> Vec<MemberState> {
     let (group, stores, now) = (PlacementGroupView::of(context), context.stores(), Instant::now());
-    let state = |member: MemberConfig| {
+    let state = async |member: MemberConfig| {
         let peer_addr = context.addr_of(member.id);
         let peer = group.voters.iter().find(|(id, _)| *id == member.id).map(|(_, peer)| peer);
         let own_store = stores.iter().rfind(|store| store.peer_addr == peer_addr);
         let is_down = peer.is_some_and(|peer| group.report.down_peers.contains(peer))
             || own_store.is_some_and(|store| !context.leader_cache(term).liveness.is_up(StoreId(store.id), now));
+        let kernel = match own_store.is_some() || is_down {
+            true => 0,
+            false if member.id == context.member => world::kernel(),
+            false => context.fetch_member_status(member.id).await.map_or(0, |says| says.kernel),
+        };
         MemberState {
+            kernel,
             member_id: member.id,
             name: member.name,
             peer_addr,
@@ -69,7 +77,7 @@ pub fn last_known(context: &PlacementContext, term: Term) -> Vec<MemberState> {
             ..MemberState::default()
         }
     };
-    context.members().into_iter().map(state).collect()
+    join_all(context.members().into_iter().map(state)).await
 }
 
 /// The state of every member, as soon as one of them leads, or after more time than an election takes.
@@ -129,7 +137,8 @@ impl PlacementGroupView {
             Err(_) => (self.voters.iter().any(|(id, _)| *id == member.id), false),
         };
         let silent = says.as_ref().err().cloned().unwrap_or_default();
-        let MemberResponse { recent_crashes, failing_tasks, unreachable_members, pace, .. } = says.unwrap_or_default();
+        let MemberResponse { recent_crashes, failing_tasks, unreachable_members, pace, kernel, .. } =
+            says.unwrap_or_default();
         // A member without contact to the others still believes in its last leader.
         let leads = self.leader == Some(member.id) && silent.is_empty();
         MemberState {
@@ -144,6 +153,7 @@ impl PlacementGroupView {
             failing_tasks,
             unreachable_members,
             pace,
+            kernel,
             ..MemberState::default()
         }
     }

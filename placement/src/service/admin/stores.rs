@@ -63,7 +63,12 @@ fn state(leader_cache: &LeaderCache, record: StoreRecord, unknown: &str) -> Stor
         store: Some(record.as_seen()),
         evicts_leaders: Some(record.evicts_leaders),
         stats: leader_cache.liveness.stats(id),
-        state: if record.removed.is_some() { "removed" } else { leader_cache.liveness.state(id, now) }.to_owned(),
+        state: match seen {
+            _ if record.removed.is_some() => "removed",
+            Some(seen) if seen.is_unreachable => "unreachable",
+            _ => leader_cache.liveness.state(id, now),
+        }
+        .to_owned(),
         seconds_since_heartbeat: leader_cache.liveness.unresponsive_across_terms(id, now).as_secs(),
         weight: seen.map_or(record.weight, |seen| seen.data_weight),
         drain,
@@ -102,7 +107,7 @@ pub async fn set(context: &PlacementContext, term: Term, request: StoreSetReques
     }
     let StoreSetRequest { store_id, mut labels, weight, drain, evict_leaders } = request;
     let evict_leaders = evict_leaders.or(take_eviction(&mut labels, &record));
-    let set = SetStore { store_id, labels, weight, drain, begun, evict_leaders };
+    let set = SetStore { store_id, labels, weight, drain, begun, evict_leaders, kernel: 0 };
     context.commit_locked(turn, term, Op::SetStore(set.clone())).await.map_err(not_committed)?;
     // A command may repeat a drain, only to follow it.
     let drain = drain.filter(|drain| *drain != record.drain.is_some());

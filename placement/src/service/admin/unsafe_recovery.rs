@@ -469,6 +469,7 @@ fn lost_store(context: &PlacementContext, leader_cache: &LeaderCache, store: Sto
         name: context.record(store).map(|record| record.name).unwrap_or_default(),
         silent_seconds: leader_cache.liveness.unresponsive_across_terms(store, Instant::now()).as_secs(),
         heard_revision: leader_cache.liveness.stats(store).map_or(0, |stats| stats.heard_revision),
+        is_removed: context.record(store).is_some_and(|record| record.removed.is_some()),
     }
 }
 

@@ -53,6 +53,8 @@ struct LostStoreView {
     silent_seconds: u64,
     /// The newest revision that the store had heard of, if known.
     heard_revision: Option<i64>,
+    #[serde(skip)]
+    is_removed: bool,
 }
 
 /// A region without a quorum.
@@ -138,10 +140,14 @@ impl From<RecoverResponse> for RecoveryView {
     }
 }
 
+fn titles<'a>(stores: impl IntoIterator<Item = &'a LostStoreView>) -> String {
+    stores.into_iter().map(|lost| StoreId(lost.id).with_name(&lost.name)).collect::<Vec<_>>().join(" and ")
+}
+
 impl From<LostStore> for LostStoreView {
     fn from(store: LostStore) -> Self {
-        let LostStore { store_id: id, name, silent_seconds, heard_revision } = store;
-        Self { id, name, silent_seconds, heard_revision: (heard_revision > 0).then_some(heard_revision) }
+        let LostStore { store_id: id, name, silent_seconds, heard_revision, is_removed } = store;
+        Self { id, name, silent_seconds, heard_revision: (heard_revision > 0).then_some(heard_revision), is_removed }
     }
 }
 
@@ -229,7 +235,7 @@ impl RecoveryView {
         if self.lost.is_empty() {
             return "the damaged replicas".to_owned();
         }
-        self.lost.iter().map(|lost| StoreId(lost.id).with_name(&lost.name)).collect::<Vec<_>>().join(" and ")
+        titles(&self.lost)
     }
 
     fn risk(&self) -> String {
@@ -251,10 +257,14 @@ impl RecoveryView {
         if self.empty.iter().any(|empty| empty.keys.overlaps(&all_leases())) {
             said.push("Leases are lost with them, so their keys will be deleted in all regions.".to_owned());
         }
-        if let Some(silent) = self.lost.iter().map(|lost| lost.silent_seconds).min() {
-            let heard = self.lost.iter().filter_map(|lost| lost.heard_revision).max();
+        let (removed, failed): (Vec<&LostStoreView>, Vec<_>) = self.lost.iter().partition(|lost| lost.is_removed);
+        if let Some(silent) = failed.iter().map(|lost| lost.silent_seconds).min() {
+            let heard = failed.iter().filter_map(|lost| lost.heard_revision).max();
             let heard = heard.map_or_else(String::new, |revision| format!(", at revision {revision}"));
-            said.push(format!("{} became unresponsive at least {} ago{heard}.", self.stores(), span(silent)));
+            said.push(format!("{} became unresponsive at least {} ago{heard}.", titles(failed), span(silent)));
+        }
+        if !removed.is_empty() {
+            said.push(format!("{} had been removed before.", titles(removed)));
         }
         if !self.damaged.is_empty() {
             let stores = self.damaged.join(", ");
@@ -311,6 +321,23 @@ mod tests {
         let regions = vec![LostRegion { region: None, copies: vec![RegionCopy { store_id: 1, ..Default::default() }] }];
         let text = RecoveryView::from(RecoverResponse { regions, ..Default::default() }).text();
         assert!(text.contains("s1 (under 1 MiB)"), "{text}");
+    }
+
+    #[test]
+    fn a_store_that_was_removed_earlier_is_not_called_unresponsive() {
+        let store = |store_id, name: &str, silent_seconds, is_removed| LostStore {
+            store_id,
+            name: name.to_owned(),
+            silent_seconds,
+            is_removed,
+            ..LostStore::default()
+        };
+        let lost = vec![store(2, "n2", 18, false), store(9, "disk4", 5, true)];
+        let risk = RecoveryView::from(RecoverResponse { lost, ..Default::default() }).risk();
+        assert!(
+            risk.starts_with("n2 (s2) became unresponsive at least 18 s ago. disk4 (s9) had been removed before."),
+            "{risk}"
+        );
     }
 
     #[test]

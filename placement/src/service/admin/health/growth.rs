@@ -7,10 +7,11 @@ use crate::membership::growth::{self, GrowthObstacle};
 use crate::service::admin::tolerance::describe_growth;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    match growth::pending_replicas(cluster_view.context, cluster_view.dispatch()) {
-        Some(growth) if growth.obstacle.is_some_and(|obstacle| obstacle != GrowthObstacle::Unavailable) => {
-            let text = describe_growth(cluster_view.leader_cache, growth);
-            found.warning(Kind::ReplicaCount, text);
+    match growth::pending_replicas(cluster_view.context, cluster_view.leader_cache) {
+        Some(growth) if !matches!(growth.obstacle, None | Some(GrowthObstacle::Unavailable)) => {
+            let is_choice = growth.obstacle == Some(GrowthObstacle::AddedStores);
+            let severity = if is_choice { FindingSeverity::Notice } else { FindingSeverity::Warning };
+            found.add(Kind::ReplicaCount, severity, describe_growth(cluster_view.leader_cache, growth));
         }
         None if cluster_view.settings().config.keeps_only_copies => only_copies(cluster_view, found),
         _ => {}

@@ -66,7 +66,8 @@ kinds! {
     /// A background task, such as purging the raft log or saving a file, has failed for ten seconds or more. Remove the cause of the quoted
     /// error; for a checksum or I/O error, see [disk failures](../operations/damage.md).
     TaskFailing = "task_failing",
-    /// Regions still depend on a removed store, and are being repaired.
+    /// Regions still depend on a removed store, and are being repaired. Or the store of a running server was removed, so that the server
+    /// cannot start again: [remove the member](../operations/members.md), or start it with an empty data directory.
     StoreRemoved = "store_removed",
     /// Two stores share a name, or a [removed store has returned](../operations/stores.md#a-store-with-an-empty-data-directory).
     StoreName = "store_name",
@@ -78,7 +79,7 @@ kinds! {
     /// [memory](../operations/sizing.md).
     StoreLags = "store_lags",
     /// Network partition between a process and a running store, or a store whose new connections fail. Check firewalls, peer certificates,
-    /// and that the store listens on its advertised address.
+    /// and that the store listens on its advertised address. An [unreachable store](../operations/growing.md#store-address) gets no replicas.
     LinkBroken = "link_broken",
     /// Regions have lost their quorum, so their keys are unavailable. Start the named stores. After a minute, the text suggests
     /// [unsafe recovery](../operations/recover.md) as a last resort.
@@ -94,7 +95,8 @@ kinds! {
     /// Regions have unresponsive replicas, so one more failure may cause quorum loss: see the store findings.
     ReplicasSilent = "replicas_silent",
     /// Regions are under- or over-replicated: [check the schedulers](../operations/health.md#why-nothing-is-moving). Or the [replication
-    /// factor](../operations/sizing.md#replication-factor) cannot rise: add the stores or space that it names.
+    /// factor](../operations/sizing.md#replication-factor) cannot rise: add the stores or space that it names. A notice if
+    /// the choice is yours.
     ReplicaCount = "replica_count",
     /// The replicas of a region have different data: see [inconsistent replicas](../operations/consistency.md#when-replicas-differ).
     ReplicasDiffer = "replicas_differ",

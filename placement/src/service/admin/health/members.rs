@@ -4,6 +4,7 @@ use braid_control::pb::MemberState;
 
 use super::impact::OutageImpact;
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
+use crate::service::admin::tolerance::cannot_restart;
 
 /// What to do about a server that cannot be started as it was.
 const GIVEN_UP: &str = "Its store was permanently removed: remove the member with `etcdctl member remove`, or start it with an empty data directory";
@@ -18,6 +19,15 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
         had_store.then(|| OutageImpact { is_given_up: true, ..OutageImpact::default() })
     };
     evaluate(cluster_view.members, impact, found);
+    let ClusterView { context, leader_cache, .. } = *cluster_view;
+    for member in cluster_view.members.iter().filter(|member| member.silent.is_empty()) {
+        let leaves =
+            context.replica.read(|state| state.listed_member(member.member_id).is_some_and(|listed| listed.leaves));
+        if !leaves && cannot_restart(context, leader_cache, member) {
+            let text = format!("{} would exit at its next start, so it counts as lost. {GIVEN_UP}", member.name);
+            found.warning(Kind::StoreRemoved, text);
+        }
+    }
 }
 
 /// `impact`: what depends on the stores in the process of a member, if there are any.

@@ -1,20 +1,23 @@
 //! Stores and members that placement reaches but others do not: a wrong address, a firewall, a cable.
 //!
-//! 1. Each store reports which stores it wants to reach but does not, and from which ones it wants to hear but does not. The link from one
-//!    store to another counts as broken only if both ends report it: after a restart, one of them may still report a problem that is over.
-//! 2. The store that most of the broken links have in common is reported, not those at their other ends. A single broken link between two
+//! 1. Each store reports which stores it wants to reach but does not, and from which ones it wants to hear but does not. A link counts as
+//!    broken as soon as either end says so, as for `can-stop`. The links of a store that is silent or has just restarted are left out.
+//! 2. A store that placement has found [unreachable](crate::dispatch::reachability) explains all its links.
+//! 3. Otherwise the store that most of the broken links have in common is reported, not those at their other ends. A single broken link between two
 //!    stores that others reach is reported as such.
-//! 3. A store that gets too little CPU answers late, too. If one is involved, that is named before the network.
-//! 4. A store whose open connections work, but whose new ones fail, reports that itself.
+//! 4. A store that gets too little CPU answers late, too. If one is involved, that is named before the network.
+//! 5. A store whose open connections work, but whose new ones fail, reports that itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_control::pb::MemberState;
 use braid_insight::vitals::LATE_WORKERS_MS;
+use braid_planner::StoreView;
 use braid_proto::id::StoreId;
 use braid_proto::pb::StoreLink;
 
-use super::{ClusterView, HealthFindings, Kind};
+use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
+use crate::dispatch::reachability::FailedCheck;
 
 /// The link from a store to another one.
 type DirectedLink = (StoreId, StoreId);
@@ -31,11 +34,15 @@ enum StorePartition {
 }
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    let up = cluster_view.map().stores().filter(|store| store.is_up()).map(|store| store.id);
-    let links: BTreeMap<StoreId, &[StoreLink]> =
-        up.map(|id| (id, cluster_view.leader_cache.liveness.links(id))).collect();
-    let broken = broken_links(&links);
-    for (one, other) in partitioned_members(cluster_view.members) {
+    let liveness = &cluster_view.leader_cache.liveness;
+    let is_settled = |store: &StoreView| store.is_fresh() && !liveness.is_warming_up(store.id, cluster_view.now);
+    let settled = cluster_view.map().stores().filter(|store| is_settled(store));
+    let mut broken = broken_links(&settled.map(|store| (store.id, liveness.links(store.id))).collect());
+    let members = cluster_view.members.iter().filter(|member| {
+        let stores = cluster_view.colocated(member);
+        member.silent.is_empty() && (stores.is_empty() || stores.into_iter().any(is_settled))
+    });
+    for (one, other) in partitioned_members(&Vec::from_iter(members)) {
         // The finding about the stores in the same processes says it.
         let is_between = |(from, to): &DirectedLink| {
             let has = |member| [from, to].into_iter().any(|store| cluster_view.is_colocated(*store, member));
@@ -48,6 +55,10 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
                 one.name, other.name, one.peer_addr, other.peer_addr
             ));
         }
+    }
+    for store in cluster_view.map().stores().filter(|store| store.is_unreachable) {
+        report_unreachable(cluster_view, store, &broken, found);
+        broken.retain(|(from, to)| ![*from, *to].contains(&store.id));
     }
     for cut in find_partitions(broken) {
         let (StorePartition::Inbound(store, others)
@@ -88,12 +99,39 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     }
 }
 
-/// The pairs of members that both report a broken link between them.
-fn partitioned_members(members: &[MemberState]) -> impl Iterator<Item = (&MemberState, &MemberState)> {
+fn report_unreachable(
+    cluster_view: &ClusterView<'_>,
+    store: &StoreView,
+    broken: &BTreeSet<DirectedLink>,
+    found: &mut HealthFindings,
+) {
+    let Some(FailedCheck { witness, why }) = cluster_view.dispatch().unreachable.get(&store.id) else { return };
+    let callers = broken.iter().filter(|(_, to)| *to == store.id).map(|(from, _)| *from);
+    let callers: BTreeSet<StoreId> = callers.chain(*witness).collect();
+    let by = if callers.is_empty() { "the placement leader".to_owned() } else { cluster_view.names(callers) };
+    let address = |id: StoreId| cluster_view.records.get(&id).map_or("", |record| record.store.peer_addr.as_str());
+    let shares_address =
+        |other: &&StoreView| other.id != store.id && other.is_up() && address(other.id) == address(store.id);
+    let why = match cluster_view.map().stores().find(shares_address) {
+        Some(other) => format!("{} advertises the same address", other.title()),
+        None => why.clone(),
+    };
+    let severity = if store.replicas.is_empty() { FindingSeverity::Warning } else { FindingSeverity::Error };
+    found.add(Kind::LinkBroken, severity, format!(
+        "{} cannot be reached by {by} at {} ({why}), although it sends heartbeats, so it gets no replicas and adds no room: {}check that \
+         it listens on the address that it advertises (a store's --advertise-peer-urls), its firewall and its peer certificate",
+        store.title(),
+        address(store.id),
+        cpu_first(cluster_view, [store.id])
+    ));
+}
+
+/// The pairs of members of which one reports a broken link to the other.
+fn partitioned_members<'a>(members: &[&'a MemberState]) -> Vec<(&'a MemberState, &'a MemberState)> {
     let misses = |one: &MemberState, other: &MemberState| one.unreachable_members.contains(&other.member_id);
     let pairs =
-        members.iter().enumerate().flat_map(|(at, one)| members[at + 1..].iter().map(move |other| (one, other)));
-    pairs.filter(move |(one, other)| misses(one, other) && misses(other, one))
+        members.iter().enumerate().flat_map(|(at, one)| members[at + 1..].iter().map(move |other| (*one, *other)));
+    pairs.filter(|(one, other)| misses(one, other) || misses(other, one)).collect()
 }
 
 /// The words to put before "check the network", if one of `stores` is short of CPU; otherwise none.
@@ -103,16 +141,13 @@ pub(super) fn cpu_first(cluster_view: &ClusterView<'_>, stores: impl IntoIterato
     format!("{} waits {ms} ms for a CPU, so add CPU capacity first; if that does not help, ", cluster_view.name(id))
 }
 
-/// The links between stores that are up which both ends report as broken.
+/// The links between these stores that either end reports as broken.
 fn broken_links(links: &BTreeMap<StoreId, &[StoreLink]>) -> BTreeSet<DirectedLink> {
-    let says = |id: StoreId, of: StoreId| links.get(&id)?.iter().find(|link| link.store_id == of.0);
     let mut cut = BTreeSet::new();
-    for (from, theirs) in links {
-        for link in theirs.iter().filter(|link| link.not_reached_seconds > 0) {
-            let to = StoreId(link.store_id);
-            if says(to, *from).is_some_and(|link| link.not_heard_seconds > 0) {
-                cut.insert((*from, to));
-            }
+    for (id, theirs) in links {
+        for link in theirs.iter().filter(|link| links.contains_key(&StoreId(link.store_id))) {
+            cut.extend((link.not_reached_seconds > 0).then_some((*id, StoreId(link.store_id))));
+            cut.extend((link.not_heard_seconds > 0).then_some((StoreId(link.store_id), *id)));
         }
     }
     cut
@@ -176,12 +211,13 @@ mod tests {
     }
 
     #[test]
-    fn members_are_partitioned_if_both_say_so() {
+    fn members_are_partitioned_if_either_says_so() {
         let members = [(1, vec![2, 3]), (2, vec![1]), (3, vec![])].map(|(member_id, unreachable_members)| {
             MemberState { member_id, unreachable_members, ..MemberState::default() }
         });
-        let pairs = partitioned_members(&members).map(|(one, other)| (one.member_id, other.member_id));
-        assert_eq!(pairs.collect::<Vec<_>>(), [(1, 2)]);
+        let pairs =
+            partitioned_members(&members.each_ref()).into_iter().map(|(one, other)| (one.member_id, other.member_id));
+        assert_eq!(pairs.collect::<Vec<_>>(), [(1, 2), (1, 3)]);
     }
 
     #[test]
@@ -192,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_is_cut_if_both_ends_say_so() {
+    fn a_way_is_cut_if_either_end_says_so() {
         let link = |store_id, not_reached_seconds, not_heard_seconds| StoreLink {
             store_id,
             not_reached_seconds,
@@ -204,8 +240,8 @@ mod tests {
         };
         assert_eq!(ways(&[link(2, 0, 9)], &[link(1, 9, 0)]), [(2, 1)]);
         assert_eq!(ways(&[link(2, 9, 9)], &[link(1, 9, 9)]), [(1, 2), (2, 1)]);
-        assert_eq!(ways(&[], &[link(1, 30, 0)]), [], "it has just come back, and receives from the other one");
-        assert_eq!(ways(&[link(2, 0, 9)], &[]), [], "the other one is an older version, or has just started");
+        assert_eq!(ways(&[], &[link(1, 30, 0)]), [(2, 1)], "the other one expects to hear from nobody");
+        assert_eq!(ways(&[link(2, 0, 9)], &[]), [(2, 1)]);
         assert_eq!(ways(&[link(3, 60, 60)], &[link(3, 60, 60)]), [], "a silent store is reported as such");
     }
 }

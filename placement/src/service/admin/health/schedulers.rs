@@ -79,6 +79,7 @@ mod tests {
                 weight: 1.0,
                 evicts_leaders: false,
                 drain,
+                kernel: 0,
                 removed: None,
             };
             is_forgotten(store, &record, now_ms)

@@ -17,9 +17,10 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let names = replaced_stores::findings(cluster_view.context, cluster_view.leader_cache, |id| cluster_view.name(id));
     names.into_iter().for_each(|text| found.warning(Kind::StoreName, text));
     let in_service = map.in_service().count();
-    // Unresponsive stores have findings of their own. Others are needed only once they are lost.
+    // Unresponsive and unreachable stores have findings of their own. Others are needed only once they are lost.
     let (now_ms, down_ms_max) = (cluster_view.dispatch().now_ms(), config.store_down_ms_max);
-    let may_return = |store: &&StoreView| !store.is_up() && !store.is_lost(now_ms, down_ms_max);
+    let may_return =
+        |store: &&StoreView| store.is_unreachable || (!store.is_up() && !store.is_lost(now_ms, down_ms_max));
     if in_service + map.stores().filter(may_return).count() < config.replicas && map.stores().next().is_some() {
         found.warning(
             Kind::TooFewStores,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use anyhow::Result;
 use braid_control::pb::{RegionListRequest, RegionState, SchedulerListRequest, StoreSetRequest};
 use braid_planner::map::RELABEL_WAIT_MS;
-use braid_planner::{RegionMap, StoreView, failure_domains};
+use braid_planner::{RegionMap, StoreView, failure_domains, locations};
 use braid_proto::id::StoreId;
 
 use super::list::{self, StoreList};
@@ -60,15 +60,12 @@ fn topology(stores: &StoreList, location_labels: &str) -> RegionMap {
 
 /// The moves that follow when the stores' locations change; `None` if there are no new ones.
 fn describe_moves(before: &RegionMap, after: &RegionMap, regions: &[RegionState], replicas: usize) -> Option<String> {
-    let [was_crowded, is_crowded] = [before, after].map(|map| {
-        let (best, mask) = (map.crowding_min(replicas), map.crowding_mask());
-        move |voters: &[StoreId]| voters.len() == replicas && map.crowding(voters) & mask > best & mask
-    });
+    let moves = locations::newly_crowded(before, after, replicas);
     let (mut moving, mut bytes) = (0, 0);
     for report in regions.iter().filter_map(|state| state.report.as_ref()) {
         let voters = report.region.iter().flat_map(|region| &region.peers).filter(|peer| !peer.learner);
         let voters: Vec<StoreId> = voters.map(|peer| StoreId(peer.store_id)).collect();
-        if is_crowded(&voters) && !was_crowded(&voters) {
+        if moves(&voters) {
             (moving, bytes) = (moving + 1, bytes + report.approximate_bytes);
         }
     }

@@ -15,7 +15,7 @@ use crate::table::{TextTable, count, size, span};
 pub struct StoreStateView {
     pub id: u64,
     pub name: String,
-    /// "up", "disconnected", "down" or "removed".
+    /// "up", "unreachable", "disconnected", "down" or "removed".
     pub state: String,
     pub peer_addr: String,
     pub labels: BTreeMap<String, String>,
@@ -226,7 +226,7 @@ impl StoreStateView {
         sheet
     }
 
-    /// Whether it sent a heartbeat recently.
+    /// Whether it sent a heartbeat recently, and can be reached.
     pub fn is_up(&self) -> bool {
         self.state == "up"
     }
