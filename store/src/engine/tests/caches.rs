@@ -74,7 +74,7 @@ fn values_that_resemble_each_other_are_compressed_together() {
         (0..1_000_u32).try_for_each(|key| file.put(&key.to_be_bytes(), &[&random.bytes(300)[..], &shared].concat()))
     });
     let bytes = file.expect("written").len();
-    assert!(bytes < 3_000_000 / 5, "{bytes}");
+    assert!(bytes < 3_000_000 / 4, "{bytes}; blocks of two values would take over half");
 }
 
 #[test]

@@ -11,7 +11,8 @@ use crate::disk::reclaim::tests::open;
 use crate::disk::reclaim::{ReclaimDemand, Reclaimer};
 use crate::engine::{CompactionBoundary, StoredKey};
 
-const VALUE_BYTES: usize = 16 << 10;
+/// Each value fills a block, because the size of a prefix is measured in whole blocks.
+const VALUE_BYTES: usize = braid_rows::BLOCK_BYTES;
 const TENANT: &str = "/b/";
 
 /// A store in which `/b/` has a fortieth of the data, between two neighbours whose history is not compacted.
