@@ -32,6 +32,8 @@ use unsent::UnsentTracker;
 pub const STREAM_BYTES: usize = 4 << 10;
 /// The memory of an idle watch of a range of its own, in proxy and store, without its keys.
 const WATCH_BYTES: usize = 2_400;
+/// The memory of following a watched range in one more region, in proxy and store.
+const REGION_BYTES: usize = 600;
 /// A connection's streams and watches may take this many times the memory that they leave above the reserve.
 const SHARE_FACTOR: usize = 4;
 /// The share of a connection is never less than this, so a connection that leaks keeps at most one other out.
@@ -195,6 +197,11 @@ impl ClientInFlight {
     pub fn begin_watch(self: &Arc<Self>, range_bytes: usize, user: Option<&str>) -> Option<ClientPermit> {
         // The range is kept in the proxy and at its store.
         self.begin_idle(Overhead::Watch, WATCH_BYTES + 2 * range_bytes, user).ok()
+    }
+
+    /// Charges following a watched range in this many `regions`. Returns `None` if there is no room.
+    pub fn follow_regions(self: &Arc<Self>, regions: usize) -> Option<ClientPermit> {
+        self.begin_idle(Overhead::Watch, regions * REGION_BYTES, None).ok()
     }
 
     /// Charges a buffer of `bytes` that the connection keeps until it ends. Returns `None` if there is no room.

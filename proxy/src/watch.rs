@@ -48,6 +48,9 @@ pub enum WatchShortage {
     Regions,
 }
 
+/// Pays for following a range in several regions, until it is dropped.
+pub type RegionsCharge = Box<dyn Send + Sync>;
+
 /// Receives the events of subscriptions: all events of a revision together, in revision order, without gaps. Must not block.
 pub trait EventReceiver: Send + Sync + 'static {
     /// Accepts the moments of `batch` from index `from` on, which is within it. Returns the index of the first one that does not fit, or
@@ -62,6 +65,11 @@ pub trait EventReceiver: Send + Sync + 'static {
     /// then fetched again.
     fn lacks_memory(&self, _: SubscriptionId, _: WatchShortage) -> bool {
         false
+    }
+
+    /// Pays for following a range in this many regions, for all subscriptions that share the range. `None` if there is no memory.
+    fn pay_for_regions(&self, _regions: usize) -> Option<RegionsCharge> {
+        Some(Box::new(()))
     }
 }
 

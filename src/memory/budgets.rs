@@ -77,12 +77,13 @@ impl StoreShares {
 /// The budget for the clients of this process. `request_bytes` is `--request-memory-bytes`. Raising that flag raises the total in
 /// proportion. Lowering it leaves the total as it is, because it says nothing about the rest of the memory.
 pub fn client_budget(request_bytes: Option<u64>) -> MemoryBudget {
-    let memory = memory_here();
-    let default = request_budget(memory);
+    let default = request_budget(memory_here());
     let [limit, default] =
         [request_bytes.unwrap_or(default), default].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
     let budget = MemoryBudget::with_total(limit, MemoryBudget::total_for(limit.max(default)));
-    super::guard::start(budget.clone(), memory);
+    if let Some(memory) = memory(Path::new("/")) {
+        super::guard::start(budget.clone(), memory);
+    }
     budget
 }
 

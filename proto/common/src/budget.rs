@@ -250,8 +250,9 @@ impl MemoryBudget {
     }
 
     fn error(&self, cause: &str) -> EtcdError {
+        let less = if self.total() < self.0.total_max { ", or less while its heap is nearly full, as now" } else { "" };
         let message = format!(
-            "{NO_MEMORY}{cause}: the server's limit for all requests is {} MiB. Read with a limit, in pages or with \
+            "{NO_MEMORY}{cause}: the server's limit for all requests is {} MiB{less}. Read with a limit, in pages or with \
              RangeStream; send fewer large requests at once; or give the server more memory",
             self.limit() >> 20
         );

@@ -15,7 +15,7 @@ use std::mem;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_common::budget::{MemoryCharge, Overhead, OverheadCharge};
+use braid_common::budget::MemoryCharge;
 use braid_common::pool::ReconnectBackoff;
 use braid_placement_client::RevisionClient;
 use braid_proto::election_timing::plus_round_trips;
@@ -39,7 +39,6 @@ use super::merge::{EventMerger, MergerCounts, MergerEffect, MergerLimits, PieceR
 use super::upstream::{self, UpstreamRoute, UpstreamState};
 use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay};
 use crate::auth::Auth;
-use crate::in_flight::connections::reserved_bytes;
 
 /// Pieces that are placed in parallel; the others wait in a queue. After the loss of a store, most only need a lookup in the route table.
 const PLACING_MAX: usize = 1_024;
@@ -51,13 +50,6 @@ const PLACE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE: Duration = Duration::from_millis(250);
 /// Pause between two parts of delayed events.
 const PART: Duration = Duration::from_millis(5);
-
-/// The memory of a piece, in proxy and store.
-const PIECE_BYTES: usize = 600;
-/// A range of at most this many regions is followed whenever its watch is accepted.
-const NARROW_PIECES: usize = 16;
-/// A wider range is followed only if its pieces fit this many times, so that wide watches leave room for narrower ones.
-const PIECE_ROOM_FACTOR: usize = 8;
 
 /// Provides the events for the watches of one [shard](super::shards).
 pub struct WatchHub {
@@ -83,8 +75,6 @@ struct WatchHubState {
     merge: EventMerger,
     /// The memory charge for the events that the merger holds.
     charge: MemoryCharge,
-    /// The charge for the merger's [extra pieces](EventMerger::extra_pieces).
-    pieces_charge: OverheadCharge,
     /// The counts that this hub has last added to the gauges.
     reported: MergerCounts,
     /// Whether a task is delivering delayed events.
@@ -139,7 +129,6 @@ impl WatchHub {
         let state = WatchHubState {
             merge: EventMerger::new(limits),
             charge: MemoryCharge::default(),
-            pieces_charge: regions.budget().take_overhead_anyway(Overhead::Watch, 0),
             reported: MergerCounts::default(),
             hands_over: false,
             nudge_at: None,
@@ -279,10 +268,6 @@ impl WatchHub {
             self.hand_over();
         }
         self.regions.budget().resize_anyway(&mut state.charge, state.merge.bytes() + self.inbox.queued_bytes());
-        let pieces_bytes = state.merge.extra_pieces() * PIECE_BYTES;
-        if state.pieces_charge.bytes() != pieces_bytes {
-            state.pieces_charge = self.regions.budget().take_overhead_anyway(Overhead::Watch, pieces_bytes);
-        }
         let counts = state.merge.counts();
         self.gauges.change(mem::replace(&mut state.reported, counts), counts);
     }
@@ -466,13 +451,7 @@ impl WatchHub {
             store: self.regions.likely_leader(&route, attempt),
         });
         let tiles: Vec<PieceRoute> = tiles.collect();
-        let room = self.regions.budget().idle_room().saturating_sub(reserved_bytes(self.regions.budget()));
-        let fits = tiles.len() <= NARROW_PIECES.max(room / PIECE_ROOM_FACTOR / PIECE_BYTES);
-        self.with(|merge| {
-            if fits || !merge.refuse_regions(piece) {
-                merge.placed(piece, tiles);
-            }
-        });
+        self.with(|merge| merge.placed(piece, tiles));
     }
 
     fn newest(&self) -> i64 {

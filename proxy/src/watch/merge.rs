@@ -54,7 +54,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use self::range_pieces::{PieceLocation, UnresponsivePiece, WatchedPiece};
 use self::store_stream::StoreStreamState;
 use self::watcher_group::{GroupSubscriber, WatcherGroup};
-use super::{EventReceiver, SubscriptionId, SubscriptionSpec};
+use super::{EventReceiver, SubscriptionId, SubscriptionSpec, WatchShortage};
 
 #[derive(Clone, Copy, Debug)]
 pub struct MergerLimits {
@@ -417,6 +417,13 @@ impl EventMerger {
         }
         let page_bytes = self.page_bytes(group, index, tiles.len());
         let Some(group) = self.groups.get_mut(&name) else { return };
+        // A split ends no watch: the watch has paid for two pieces, and a group that has several pays for no more.
+        if group.tiling.pieces().len() == 1 && tiles.len() > 2 {
+            group.charge = group.members.iter().find_map(|member| member.receiver.pay_for_regions(tiles.len()));
+            if group.charge.is_none() {
+                return self.give_up_group(name, WatchShortage::Regions);
+            }
+        }
         let old = &group.tiling.pieces()[index];
         // What the group has delivered need not be sent again.
         let delivered = old.frontier.max(group.frontier);

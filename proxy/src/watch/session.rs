@@ -71,6 +71,8 @@ const TOO_WIDE: &str = "braid: not enough memory to watch all regions of this ra
                         clients watch the same prefix, or give the servers more memory";
 /// Pause before watches that have found no memory are resumed.
 const BACKOFF: Backoff = Backoff::from_millis(50, 2_000);
+/// A watch that has received events ends if its regions find no memory more often than this in a row, with pauses in between.
+const REFUSALS_MAX: u8 = 8;
 /// The store's revision is never lower.
 const FIRST_REVISION: i64 = 1;
 /// Maximum number of requests waiting for bounds. Beyond it, the client's stream is not read.
@@ -145,6 +147,10 @@ struct SessionWatch {
     idle: bool,
     /// Whether the watch's events did not fit into the stream's queue.
     stalled: bool,
+    /// Whether the watch has accepted any revision.
+    has_received: bool,
+    /// How often there was no memory for its regions since it last did.
+    refusals: u8,
     /// The watched range; kept only while its start may be in the future.
     ahead: Option<Box<KeyRange>>,
     _ticket: Option<Box<ClientPermit>>,
@@ -347,7 +353,7 @@ impl WatchSession {
             self.pauses = 0;
             watch.done = last;
             watch.ahead = None;
-            watch.idle = false;
+            (watch.idle, watch.has_received, watch.refusals) = (false, true, 0);
             self.newest = self.newest.max(last);
             at += run;
             if events.events > 0 {
@@ -385,10 +391,14 @@ impl WatchSession {
 
     /// There is no memory for a watch. It is resumed after a pause, unless waiting would not help.
     pub fn lacks_memory(&mut self, subscription: SubscriptionId, shortage: WatchShortage) {
-        let Some(watch) = self.watches.get(&subscription) else { return };
+        let Some(watch) = self.watches.get_mut(&subscription) else { return };
         if shortage == WatchShortage::Regions {
-            limits_reached::record_rejection(ClientBound::Resting);
-            return self.end_for(subscription, TOO_WIDE, Some(watch.start.max(watch.done + 1)));
+            watch.refusals += 1;
+            if !watch.has_received || watch.refusals > REFUSALS_MAX {
+                // A watch that has received nothing is rejected, and clients would hide the reason behind a compaction.
+                let next = watch.has_received.then_some(watch.done + 1);
+                return self.end_for(subscription, TOO_WIDE, next);
+            }
         }
         if let WatchShortage::Revision(revision) = shortage
             && revision > watch.done
@@ -572,6 +582,8 @@ impl WatchSession {
             notify: request.progress_notify,
             idle: true,
             stalled: false,
+            has_received: false,
+            refusals: 0,
             ahead: (request.start_revision > next).then(|| Box::new(range.clone())),
             _ticket: ticket.flatten().map(Box::new),
         };

@@ -20,7 +20,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::batch::EventBatch;
 use super::hub::WatchHub;
 use super::merge::MergerLimits;
-use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay, WatchShortage};
+use super::{EventReceiver, EventSource, RegionsCharge, SubscriptionId, SubscriptionSpec, WatchDelay, WatchShortage};
 use crate::auth::Auth;
 
 /// Interval for checking which regions delay watches.
@@ -176,6 +176,10 @@ impl EventReceiver for IndexedReceiver {
 
     fn lacks_memory(&self, id: SubscriptionId, shortage: WatchShortage) -> bool {
         self.receiver.lacks_memory(id, shortage)
+    }
+
+    fn pay_for_regions(&self, regions: usize) -> Option<RegionsCharge> {
+        self.receiver.pay_for_regions(regions)
     }
 }
 

@@ -16,7 +16,9 @@ use braid_proto::etcd::etcdserverpb::{
 use bytes::Bytes;
 use futures::future::{join_all, pending};
 use futures::stream::{self, Stream, StreamExt as _};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::runtime::Builder;
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, interval};
 use tonic::transport::Channel;
 
@@ -31,8 +33,8 @@ const REGIONS: usize = 200;
 enum Load {
     /// Connections that read their responses, and open ever more watches.
     LeakedWatches { connections: u64, resumes: bool },
-    /// The same with watches over all regions.
-    WideWatches,
+    /// The same with watches over many regions.
+    WideWatches { connections: u64, regions: u64 },
     /// Connections with streams that are never read. `are_distinct`: each stream has a range of its own.
     UnreadWatches { connections: u64, streams: u64, are_distinct: bool },
     /// Connections that request a few megabytes, and read none of them.
@@ -47,7 +49,7 @@ fn draw(random: &mut Random) -> Vec<Load> {
     let mut between = |least: u64, most: u64| least + random.below(most - least + 1);
     let mut loads = vec![
         Load::LeakedWatches { connections: between(2, 6), resumes: between(0, 1) == 1 },
-        Load::WideWatches,
+        Load::WideWatches { connections: between(1, 8), regions: 3 << between(0, 6) },
         Load::UnreadWatches { connections: between(100, 300), streams: 1, are_distinct: true },
         Load::UnreadWatches { connections: between(1, 3), streams: between(2_000, 5_000), are_distinct: false },
         Load::UnreadLists { connections: between(20, 60) },
@@ -72,7 +74,8 @@ fn watch_of(key: String, range_end: String) -> WatchCreateRequest {
 
 fn requests(creates: impl Iterator<Item = WatchCreateRequest>) -> impl Stream<Item = WatchRequest> {
     let request = |create| WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
-    stream::iter(creates.map(request)).chain(stream::pending())
+    // The stream ends, or the client library would keep its connection open for ever.
+    stream::iter(creates.map(request))
 }
 
 fn puts(prefix: &str, keys: u64, value: &Bytes) -> TxnRequest {
@@ -101,8 +104,10 @@ async fn apply(load: Load, url: String) {
             join_all((0..connections).map(|host| leak(url, host, (0..40_000).map(move |number| create(host, number)))))
                 .await;
         }
-        Load::WideWatches => {
-            leak(url, 10, (0..1_500).map(|number| watch_of(format!("/wide/-{number}"), "/wide0".to_owned()))).await;
+        Load::WideWatches { connections, regions } => {
+            let create = move |host, number| watch_of(format!("/wide/-{host}/{number}"), format!("/wide/{regions:03}"));
+            let creates = |host| (0..300_000 / regions).map(move |number| create(host, number));
+            join_all((0..connections).map(|host| leak(url, 10 + host, creates(host)))).await;
         }
         Load::UnreadWatches { connections, streams, are_distinct } => {
             let open = async |host: u64| {
@@ -190,7 +195,14 @@ async fn withstands(seed: u64) {
         WatchClient::new(channel).watch(requests(std::iter::once(create))).await.expect("opened").into_inner();
     assert!(events.message().await.expect("served").is_some_and(|response| response.created));
 
-    let clients: JoinSet<()> = loads.into_iter().map(|load| apply(load, url.clone())).collect();
+    // In a runtime of their own, which closes all their connections when it ends.
+    let (stop, stopped) = oneshot::channel::<()>();
+    let clients: Vec<_> = loads.into_iter().map(|load| apply(load, url.clone())).collect();
+    let clients = std::thread::spawn(move || {
+        let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
+        clients.into_iter().for_each(|client| _ = runtime.spawn(client));
+        _ = runtime.block_on(stopped);
+    });
     let (end, mut peak) = (Instant::now() + LOAD_TIME, 0);
     let light_client = async {
         let mut pace = interval(Duration::from_millis(200));
@@ -220,8 +232,10 @@ async fn withstands(seed: u64) {
     light_client.expect("the light client is served");
     administrator.expect("the administrator is served");
 
-    drop(clients);
-    wait_for("the charges to end", || charged_bytes(&url).filter(|bytes| *bytes < f64::from(1 << 20)));
+    drop(stop);
+    clients.join().expect("no panic");
+    // The read-ahead for watches stays for two minutes.
+    wait_for("the charges to end", || charged_bytes(&url).filter(|bytes| *bytes < memory as f64 / 24.0));
     // Caches and memtables stay.
     let heap = wait_for("the heap to shrink", || Some(heap_bytes(pid)).filter(|heap| *heap < memory / 2));
     println!("seed {seed}: the heap had up to {} MiB, and has {} MiB", peak >> 20, heap >> 20);

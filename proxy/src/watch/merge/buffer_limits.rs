@@ -128,18 +128,6 @@ impl EventMerger {
         }
     }
 
-    /// The number of pieces beyond the first of each group, for which no watch has paid.
-    pub fn extra_pieces(&self) -> usize {
-        self.pieces.len().saturating_sub(self.groups.len())
-    }
-
-    /// There is no memory to divide `piece` among its regions. Ends the watches of its group, unless the group was divided before: then
-    /// the piece may be divided anyway, and the result is false.
-    pub fn refuse_regions(&mut self, piece: u64) -> bool {
-        let whole = self.find(piece).filter(|(name, _)| self.groups[name].tiling.pieces().len() == 1);
-        whole.inspect(|(name, _)| self.give_up_group(*name, WatchShortage::Regions)).is_some()
-    }
-
     pub(super) fn give_up_group(&mut self, name: u64, shortage: WatchShortage) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let (range, prev_kv, delivered) = (group.range.clone(), group.prev_kv, group.frontier);

@@ -20,6 +20,7 @@ use super::pending_events::{self, PendingTxnEvents, REVISION_BYTES};
 use super::range_pieces::{PieceLocation, RangePieces};
 use super::store_stream::StoreStreamState;
 use super::{EventReceiver, MergerLimits, SubscriptionId};
+use crate::watch::RegionsCharge;
 use crate::watch::batch::EventBatch;
 
 /// Maximum number of revisions, and approximate size, of a batch. A response that is not read keeps its whole batch in memory.
@@ -108,6 +109,8 @@ pub struct WatcherGroup {
     pub waiting_bytes: usize,
     /// The pieces that cover the range.
     pub tiling: RangePieces,
+    /// What a member has paid for the pieces. It lasts as long as they do, also if that member leaves.
+    pub charge: Option<RegionsCharge>,
     waiting: BTreeMap<i64, PendingTxnEvents>,
     backlog: Option<Box<GroupBacklog>>,
 }
@@ -117,6 +120,7 @@ impl WatcherGroup {
     pub fn new(range: KeyRange, prev_kv: bool, frontier: i64, piece: u64) -> Self {
         Self {
             tiling: RangePieces::new(range.clone(), frontier, piece),
+            charge: None,
             range,
             prev_kv,
             private: false,

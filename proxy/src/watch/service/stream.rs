@@ -34,7 +34,7 @@ use crate::in_flight::ClientInFlight;
 use crate::watch::batch::EventBatch;
 use crate::watch::session::{SessionEffect, SessionResources, WaitPurpose, WatchSession};
 use crate::watch::wire::{FRAME_BYTES, WatchFrame, WatchWireResponse};
-use crate::watch::{EventReceiver, EventSource, SubscriptionId, WatchShortage};
+use crate::watch::{EventReceiver, EventSource, RegionsCharge, SubscriptionId, WatchShortage};
 
 /// Number of responses, and approximate bytes of events, that are taken out of the session at a time. In between, the client's messages are
 /// processed.
@@ -107,6 +107,8 @@ impl Wake for InputWaker {
 struct WatchStreamInner {
     state: Mutex<WatchStreamState>,
     gauges: WatchStreamGauges,
+    /// See [`SessionResources::client`].
+    client: Option<Arc<ClientInFlight>>,
 }
 
 struct WatchStreamState {
@@ -193,6 +195,13 @@ impl EventReceiver for WatchStreamInner {
         waker.into_iter().for_each(Waker::wake);
         true
     }
+
+    fn pay_for_regions(&self, regions: usize) -> Option<RegionsCharge> {
+        match &self.client {
+            Some(client) => Some(Box::new(client.follow_regions(regions)?)),
+            None => Some(Box::new(())),
+        }
+    }
 }
 
 impl WatchStream {
@@ -209,11 +218,11 @@ impl WatchStream {
         let load = WatchLoad::new(viewer.clone());
         let session = WatchSession::new(parts.settings.limits, Arc::clone(&parts.names))
             .for_viewer(viewer)
-            .within(SessionResources { client, ..parts.memory.clone() });
+            .within(SessionResources { client: client.clone(), ..parts.memory.clone() });
         let state = WatchStreamState { session, load, waker: None, queued_bytes: 0 };
         parts.gauges.streams.increment(1.0);
         let progress_interval = jittered(parts.settings.progress_interval);
-        let inner = Arc::new(WatchStreamInner { state: Mutex::new(state), gauges: parts.gauges.clone() });
+        let inner = Arc::new(WatchStreamInner { state: Mutex::new(state), gauges: parts.gauges.clone(), client });
         let leader = require_leader.then(|| LeaderWatch::new(Arc::clone(&parts.source), Arc::clone(&parts.cluster)));
         Self {
             inner,

@@ -204,12 +204,16 @@ fn oversized_revision_cancels_watches_as_compacted() {
 }
 
 #[test]
-fn watch_of_too_many_regions_is_cancelled_as_compacted() {
+fn without_memory_for_its_regions_a_new_watch_is_rejected_and_a_running_one_waits_first() {
     let mut script = script();
-    let watch = script.watch(create("a"), 10);
-    script.0.lacks_memory(watch, WatchShortage::Regions);
-    assert_eq!(script.heard(), [format!("0 @0 canceled compacted 11: {TOO_WIDE}")]);
-    assert_eq!(script.orders(), ["unsubscribe 1"]);
+    let [new, running] = [script.watch(create("a"), 10), script.watch(create("a"), 10)];
+    script.0.lacks_memory(new, WatchShortage::Regions);
+    assert_eq!(script.heard(), [format!("0 @10 canceled: {TOO_WIDE}")]);
+    assert!(script.put(running, "a", 11));
+    (0..REFUSALS_MAX).for_each(|_| script.0.lacks_memory(running, WatchShortage::Regions));
+    assert_eq!(script.heard(), ["1 @11 put a@11"]);
+    script.0.lacks_memory(running, WatchShortage::Regions);
+    assert_eq!(script.heard(), [format!("1 @0 canceled compacted 12: {TOO_WIDE}")]);
 }
 
 #[test]

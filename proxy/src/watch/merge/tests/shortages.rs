@@ -5,10 +5,11 @@ use braid_proto::pb::{Busy, Refusal, refusal};
 
 use super::super::store_news::FULL_STORE_ATTEMPTS;
 use super::*;
-use crate::watch::WatchShortage;
+use crate::watch::{RegionsCharge, WatchShortage};
 
+/// Pays for up to three regions, with a clone of its second field.
 #[derive(Default)]
-struct Shortages(Mutex<Vec<WatchShortage>>);
+struct Shortages(Mutex<Vec<WatchShortage>>, Arc<()>);
 
 impl EventReceiver for Shortages {
     fn take(&self, _: SubscriptionId, batch: &EventBatch, _: usize) -> usize {
@@ -23,6 +24,10 @@ impl EventReceiver for Shortages {
         self.0.lock().push(shortage);
         true
     }
+
+    fn pay_for_regions(&self, regions: usize) -> Option<RegionsCharge> {
+        (regions <= 3).then(|| Box::new(Arc::clone(&self.1)) as RegionsCharge)
+    }
 }
 
 fn one_watch() -> (Script, Arc<Shortages>) {
@@ -33,19 +38,18 @@ fn one_watch() -> (Script, Arc<Shortages>) {
 }
 
 #[test]
-fn a_new_watch_ends_if_its_regions_do_not_fit_and_a_running_one_goes_on() {
+fn a_watch_pays_for_its_regions_while_they_are_followed_or_ends() {
+    let regions = [(1, "a", S1), (2, "g", S2), (3, "m", S1), (4, "s", S2)];
     let (mut script, receiver) = one_watch();
-    let (piece, ..) = script.place();
-    assert!(script.merge.refuse_regions(piece));
+    let (piece, range, _) = script.place();
+    assert!(script.put(piece, &range, &regions).is_empty());
     assert_eq!((&receiver.0.lock()[..], script.merge.counts().groups), (&[WatchShortage::Regions][..], 0));
 
     let (mut script, receiver) = one_watch();
     let (piece, range, _) = script.place();
-    let follows = script.put(piece, &range, &[(1, "a", S1), (2, "m", S2)]);
-    script.merge.on_left(S1, follows[0].id, RelocateReason::Lost(S1));
-    let (piece, ..) = script.place();
-    assert!(!script.merge.refuse_regions(piece) && receiver.0.lock().is_empty());
-    assert_eq!(script.merge.extra_pieces(), 1);
+    assert_eq!((script.put(piece, &range, &regions[..3]).len(), Arc::strong_count(&receiver.1)), (3, 2));
+    script.merge.unsubscribe(SubscriptionId(1));
+    assert_eq!(Arc::strong_count(&receiver.1), 1);
 }
 
 #[test]
