@@ -20,7 +20,8 @@
 //!    several share one, as in etcd. The header has the revision of the response's last event (rule F7).
 //! 6. A watch whose events did not fit is resumed when the client has read enough, the longest waiting first.
 //! 7. While memory is short, little may wait for the client. A watch for whose events there is none is resumed after a pause.
-//! 8. A watch that cannot continue ends as compacted, whatever the reason (rule F5). etcd's grpc-proxy forwards no other end.
+//! 8. A watch that cannot continue ends as compacted, whatever the reason (rule F5). etcd's grpc-proxy forwards no other end. A watch
+//!    that cannot begin is rejected with a reason.
 
 mod outbox;
 mod progress;
