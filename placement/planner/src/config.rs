@@ -143,9 +143,11 @@ impl PlannerConfig {
         replaced || store.is_lost(now_ms, self.store_down_ms_max)
     }
 
-    /// Whether a store keeps its replicas and may get more, although it may be unresponsive now.
+    /// Whether a store keeps its replicas and may get more, although it may be unresponsive now. An empty store that cannot be reached
+    /// does not count, because the others would keep its share free for ever.
     pub fn keeps(&self, store: &StoreView, now_ms: u64) -> bool {
-        !store.draining && !self.should_replace_store(store, now_ms)
+        let stays_empty = store.is_unreachable && store.replicas.is_empty();
+        !store.draining && !stays_empty && !self.should_replace_store(store, now_ms)
     }
 
     /// Whether a store is being emptied. That of a learner gets no votes either, but keeps its replicas.

@@ -76,6 +76,15 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_store_that_cannot_be_reached_has_no_share() {
+        let mut map = RegionMap::new(Vec::new());
+        (1..=4).for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
+        map.store_mut(StoreId(4)).is_unreachable = true;
+        map.assign_shares(&PlannerConfig::default(), 0);
+        assert_eq!(Vec::from_iter(map.stores().map(|store| store.share)), [1.0, 1.0, 1.0, 0.0]);
+    }
+
+    #[test]
     fn shares_follow_weights_as_far_as_isolation_allows() {
         assert_eq!(shares("aaaaa", 1.0, 3), [60; 5]);
         assert_eq!(shares("aaaaa", 9.0, 3), [100, 50, 50, 50, 50], "a store has at most one replica of a region");

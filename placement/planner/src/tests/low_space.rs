@@ -143,7 +143,7 @@ fn a_store_that_would_hold_the_only_replica_is_not_said_to_lack_space() {
     let config = PlannerConfig { replicas: 1, keeps_only_copies: true, ..cluster.sim.planner.config().clone() };
     cluster.sim.planner.configure(config).expect("a valid configuration");
     cluster.add_store(4_000);
-    cluster.settle();
+    (0..90).for_each(|_| cluster.tick());
     let status = cluster.sim.status(SchedulerKind::Room);
     assert!(status.ends_with(crate::select_store::ONLY_COPIES), "{status}");
 }
