@@ -3,6 +3,7 @@
 use braid_control::pb::StoreListRequest;
 use braid_control::pb::admin_server::Admin as _;
 use braid_proto::id::StoreId;
+use braid_proto::pb::StoreLink;
 
 use super::scheduling::{World, lively, paused};
 use super::*;
@@ -111,5 +112,18 @@ async fn health_names_the_store_that_has_the_same_address() {
         health.contains(&format!("at n3:1 (n3 ({}) advertises the same address)", StoreId(world.ids[2]))),
         "{health}"
     );
+    world.group.stop_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_counts_only_between_stores_that_share_a_region() {
+    let mut world = World::start(1, 4, paused).await;
+    world.until_ready().await;
+    for (other, is_reported) in [(world.ids[3], false), (world.ids[1], true)] {
+        let links = vec![StoreLink { store_id: other, not_reached_seconds: 0, not_heard_seconds: 5 }];
+        world.group.beat(StoreHeartbeatRequest { links, ..world.group.stores.full_beat(world.ids[0]) }).await;
+        let health = world.health().await;
+        assert_eq!(health.contains("cannot be reached"), is_reported, "{health}");
+    }
     world.group.stop_all().await;
 }

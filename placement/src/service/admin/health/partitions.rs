@@ -1,7 +1,7 @@
 //! Stores and members that placement reaches but others do not: a wrong address, a firewall, a cable.
 //!
-//! 1. Each store reports which stores it wants to reach but does not, and from which ones it wants to hear but does not. A link counts as
-//!    broken as soon as either end says so, as for `can-stop`. The links of a store that is silent or has just restarted are left out.
+//! 1. Each store reports which stores it wants to reach but does not, and from which ones it wants to hear but does not. A link between
+//!    stores that share a region is broken as soon as either end says so, as for `can-stop`. A silent or just restarted store is left out.
 //! 2. A store that placement has found [unreachable](crate::dispatch::reachability) explains all its links.
 //! 3. Otherwise the store that most of the broken links have in common is reported, not those at their other ends. A single broken link between two
 //!    stores that others reach is reported as such.
@@ -38,6 +38,8 @@ pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
     let is_settled = |store: &StoreView| store.is_fresh() && !liveness.is_warming_up(store.id, cluster_view.now);
     let settled = cluster_view.map().stores().filter(|store| is_settled(store));
     let mut broken = broken_links(&settled.map(|store| (store.id, liveness.links(store.id))).collect());
+    // A store that has just given up its last region with another one misses that store for a moment.
+    broken.retain(|(from, to)| cluster_view.map().store(*from).is_some_and(|store| store.partners.contains_key(to)));
     let members = cluster_view.members.iter().filter(|member| {
         let stores = cluster_view.colocated(member);
         member.silent.is_empty() && (stores.is_empty() || stores.into_iter().any(is_settled))
