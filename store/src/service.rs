@@ -175,8 +175,15 @@ impl LocalRegions {
             }
             Some(region_request::Op::GrantLease(grant)) => {
                 let GrantLeaseRequest { id, ttl, ranges, has_ended } = grant;
+                // A repeated grant must learn that its lease exists, also at the limit.
+                let is_new = || {
+                    let pipeline = region.pipeline();
+                    pipeline.serving_term_for_leases(&[id], epoch).is_ok() && pipeline.leases().get(id).is_none()
+                };
                 let command = match ranges.is_empty() && !has_ended {
-                    true if region.context().rejects_grants() => return ready(etcd_error(error::TOO_MANY_LEASES)),
+                    true if region.context().rejects_grants() && is_new() => {
+                        return ready(etcd_error(error::TOO_MANY_LEASES));
+                    }
                     true => LeaseCommand::Grant { id, ttl },
                     false => LeaseCommand::Restore { id, ttl, ranges, has_ended },
                 };

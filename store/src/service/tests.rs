@@ -108,6 +108,8 @@ async fn only_grants_of_clients_are_rejected_while_leases_fill_a_store() {
         }
     };
     assert!(is_granted(1, false).await && is_granted(2, false).await && !is_granted(3, false).await);
+    let repeated = store.call(1, Op::GrantLease(GrantLeaseRequest { id: 2, ttl: 600, ..Default::default() })).await;
+    assert_eq!(repeated.result, Some(Answer::Error(error::LEASE_EXISTS.into())));
     let kept = store.call(1, Op::KeepLease(KeepLeaseRequest { id: 1, ..Default::default() })).await.result;
     assert!(matches!(&kept, Some(Answer::KeepLease(kept)) if kept.ttl == 600), "{kept:?}");
     let revoked = store.call(1, Op::RevokeLease(RevokeLeaseRequest { id: 1 })).await.result;
