@@ -250,7 +250,8 @@ fn stores_that_join_leave_nearly_every_region_a_replica_on_the_cover() {
         let map = cluster.sim.planner.map();
         let uncovered = map.regions().filter(|region| region.stores().all(|id| !map.cover().contains(&id)));
         // A random layout has 20 to 25 % of such regions.
-        assert!(uncovered.count() <= regions / 20, "{stores} stores");
+        let uncovered = uncovered.count();
+        assert!(uncovered <= regions / 20, "{stores} stores: {uncovered} regions");
     }
 }
 

@@ -177,7 +177,7 @@ fn a_new_placement_leader_copies_nothing_wherever_it_is() {
 #[test]
 fn stores_have_fewer_partners_after_growing_in_large_steps() {
     // With replicas at random, each of these stores would have 28 partners.
-    for (steps, partners_max) in [(&[27][..], 6), (&[3, 6, 18], 15), (&[1; 27], 26)] {
+    for (steps, partners_max) in [(&[27][..], 9), (&[3, 6, 18], 12), (&[1; 27], 19)] {
         let mut cluster = Cluster::new(0, 480);
         for count in steps {
             cluster.grow(*count);
@@ -199,6 +199,7 @@ fn added_stores_are_forecast_in_the_smallest_zone() {
     assert_eq!(added, [(StoreId(5), StoreId(2)), (StoreId(6), StoreId(3))]);
     let forecast = projection.forecast();
     assert_eq!(Vec::from_iter(forecast.copies.keys().copied()), added);
-    assert!((44..=50).contains(&forecast.total().replicas), "{forecast:?}");
+    let copied = forecast.total().bytes as f64 / cluster.sim.planner.map().data_bytes() as f64;
+    assert!((0.94..=1.0).contains(&copied), "each gets half of the data: {forecast:?}");
     assert_eq!(cluster.sim.planner.map().stores().count(), 4);
 }

@@ -1,4 +1,4 @@
-//! A fixed layout that resembles the scheduler's teams: two copysets for each store, which give it up to twelve partners.
+//! A fixed layout of teams: two copysets for each store, which give it up to twelve partners.
 //!
 //! Moving a replica takes much longer than a split. So a cluster starts with one region for each copyset, which is moved while it is
 //! empty. It is split into a third for each leader, and then into all regions, which inherit their leaders.

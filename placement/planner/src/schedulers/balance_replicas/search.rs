@@ -60,7 +60,8 @@ impl<'a> Balance<'a> {
         let mean_led = select_store::mean_led(map);
         let lacks_leaders = to.may_lead() && to.leader_score() < mean_led && load::new_stores_first(pass, to).is_none();
         let replicas = sources.iter().enumerate().flat_map(|(urgency, &from)| {
-            let regions = around(&from.replicas, pass.seed()).take(EXAMINED_MAX).filter_map(|id| map.region(id));
+            let regions = around(&from.replicas, pass.seed().rotate_left(4 * urgency as u32));
+            let regions = regions.take(EXAMINED_MAX).filter_map(|id| map.region(id));
             let may_move = move |region: &&RegionView| {
                 (may_overshoot || self.approaches(region, from, to))
                     && matches!(
@@ -68,7 +69,13 @@ impl<'a> Balance<'a> {
                         None | Some(MoveObstacle::Unresponsive)
                     )
             };
-            regions.filter(may_move).take(COMPARED_MAX / sources.len()).map(move |region| (region, from, urgency))
+            // Regions with an operator must not crowd out those that can move now.
+            let (mut free, free_max) = (0, COMPARED_MAX / sources.len());
+            let compared = regions.filter(may_move).take_while(move |region| {
+                free += usize::from(region.goal.is_none());
+                free <= free_max
+            });
+            compared.map(move |region| (region, from, urgency))
         });
         let best = replicas.min_by_key(|&(region, from, urgency)| {
             let (voters, goal) = (region.voter_stores(), region.voters_after(from.id, to.id));
@@ -110,7 +117,12 @@ impl<'a> Balance<'a> {
     /// anyway and the region's stores then suit each other at least as well. So three stores grow into two sets of three.
     fn extend(&self, region: &RegionView, from: &StoreView, to: &StoreView, targets: &[&StoreView]) -> Vec<StoreId> {
         let map = self.pass.map;
-        let misfit = |goal: &Vec<StoreId>| (map.cover_misfit(goal), map.new_pairs(goal));
+        let misfit = |goal: &Vec<StoreId>| {
+            // A receiver that has partners would get further ones, also if those are empty.
+            let receivers = goal.iter().filter(|id| region.reported.region.peer_on(**id).is_none());
+            let used = receivers.filter_map(|id| map.store(*id)).filter(|store| store.planned.replicas > 0);
+            (map.cover_misfit(goal), map.new_pairs(goal), used.count())
+        };
         let mut holders: Vec<&StoreView> = region.stores().filter_map(|id| map.store(id)).collect();
         holders.sort_by(|a, b| map.excess(b).total_cmp(&map.excess(a)));
         let further = |goal: &Vec<StoreId>| {
