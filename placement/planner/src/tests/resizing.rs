@@ -177,7 +177,7 @@ fn a_new_placement_leader_copies_nothing_wherever_it_is() {
 #[test]
 fn stores_have_fewer_partners_after_growing_in_large_steps() {
     // With replicas at random, each of these stores would have 28 partners.
-    for (steps, partners_max) in [(&[27][..], 9), (&[3, 6, 18], 12), (&[1; 27], 19)] {
+    for (steps, partners_max) in [(&[27][..], 6), (&[3, 6, 18], 12), (&[1; 27], 19)] {
         let mut cluster = Cluster::new(0, 480);
         for count in steps {
             cluster.grow(*count);

@@ -3,7 +3,7 @@
 use braid_control::pb::admin_server::Admin as _;
 use braid_control::pb::{
     AdminSplitRequest, AdminSplitResponse, AdminTransferLeaderRequest, OperatorListRequest, RegionListRequest,
-    RegionState, StoreListRequest,
+    RegionState, SchedulerSetRequest, StoreListRequest,
 };
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::refusal::Reason;
@@ -173,6 +173,8 @@ async fn a_transfer_to_a_full_store_is_refused() {
     let mut beat = group.stores.full_beat(to);
     beat.stats.get_or_insert_default().refuses_leaders = true;
     group.leader().await.beat(beat).await;
+    let resume = SchedulerSetRequest { resume: vec!["evict-full-store".to_owned()], ..Default::default() };
+    assert_eq!(admin.scheduler_set(Request::new(resume)).await.expect("answered").into_inner().failed, "");
     let refused = transfer(&admin, region(&known).id, to).await;
     assert!(refused.ends_with("is full, so the leader would move back immediately"), "{refused}");
     group.stop_all().await;

@@ -31,9 +31,15 @@ impl<'a> Balance<'a> {
     ) -> PlanCandidate {
         let may_accept =
             |to: &&&StoreView| !to.is_fresh() || select_store::accepts_for_balance(to, 0, self.pass.config).is_ok();
+        let (map, pass, mut lack_min) = (self.pass.map, &self.pass, None::<f64>);
         first_ready(targets.iter().filter(may_accept).take(TARGETS_MAX).filter_map(|to| {
+            // While a store waits for its replica, none that lacks much less gets one. It might have to pass that on.
+            let lack = -map.excess(to) / to.data_weight;
+            if lack_min.is_some_and(|least| lack < least) {
+                return None;
+            }
             let (region, from) = self.best_replica(sources, to, may_overshoot)?;
-            let (map, pass) = (self.pass.map, &self.pass);
+            lack_min = lack_min.or((lack > 0.0).then_some(lack / 2.0));
             let waits = pass.blocked_reason(region).or_else(|| region.unhealthy_reason(map, pass.config.replicas));
             let waits = waits.or_else(|| (!to.is_fresh()).then(|| select_store::unresponsive_reason(to)));
             let plan = || self.plan(region, self.extend(region, from, to, targets), from, to);
@@ -118,10 +124,11 @@ impl<'a> Balance<'a> {
     fn extend(&self, region: &RegionView, from: &StoreView, to: &StoreView, targets: &[&StoreView]) -> Vec<StoreId> {
         let map = self.pass.map;
         let misfit = |goal: &Vec<StoreId>| {
+            let receivers =
+                Vec::from_iter(goal.iter().copied().filter(|id| region.reported.region.peer_on(*id).is_none()));
             // A receiver that has partners would get further ones, also if those are empty.
-            let receivers = goal.iter().filter(|id| region.reported.region.peer_on(**id).is_none());
-            let used = receivers.filter_map(|id| map.store(*id)).filter(|store| store.planned.replicas > 0);
-            (map.cover_misfit(goal), map.new_pairs(goal), used.count())
+            let used = receivers.iter().filter_map(|id| map.store(*id)).filter(|store| store.planned.replicas > 0);
+            (map.cover_misfit(goal), map.new_pairs(goal), map.new_pairs(&receivers), used.count())
         };
         let mut holders: Vec<&StoreView> = region.stores().filter_map(|id| map.store(id)).collect();
         holders.sort_by(|a, b| map.excess(b).total_cmp(&map.excess(a)));
