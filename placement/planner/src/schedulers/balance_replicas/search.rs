@@ -33,9 +33,9 @@ impl<'a> Balance<'a> {
             |to: &&&StoreView| !to.is_fresh() || select_store::accepts_for_balance(to, 0, self.pass.config).is_ok();
         let (map, pass, mut lack_min) = (self.pass.map, &self.pass, None::<f64>);
         first_ready(targets.iter().filter(may_accept).take(TARGETS_MAX).filter_map(|to| {
-            // While a store waits for its replica, none that lacks much less gets one. It might have to pass that on.
+            // While a store waits for its replica, no idle store that lacks much less gets one. It might have to pass that on.
             let lack = -map.excess(to) / to.data_weight;
-            if lack_min.is_some_and(|least| lack < least) {
+            if to.receiving == 0 && lack_min.is_some_and(|least| lack < least) {
                 return None;
             }
             let (region, from) = self.best_replica(sources, to, may_overshoot)?;
