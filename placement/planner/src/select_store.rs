@@ -56,6 +56,9 @@ pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &PlannerConfig
     if config.spares(store) {
         return Err(ONLY_COPIES.to_owned());
     }
+    if let Some(old) = store.awaits_upgrade_of {
+        return Err(format!("the machine of {old} is unknown until it runs braid 0.8"));
+    }
     if store.slow.is_some() {
         return Err(format!("{} is slow", store.title()));
     }

@@ -12,6 +12,7 @@ use braid_proto::byte_size::rounded;
 use braid_proto::cluster_version::Gate;
 use braid_proto::id::StoreId;
 use braid_proto::text::counted;
+use tokio::time::Instant;
 
 use crate::context::LeaderCache;
 use crate::liveness::LivenessTracker;
@@ -20,18 +21,25 @@ use crate::state::{PlacementState, StoreRecord};
 /// The kernel of the store at each peer address; 0: unknown.
 type Kernels<'a> = BTreeMap<&'a str, u64>;
 
-/// The machines, and whether balancing has to wait because a name may stand for the IP address of a store that has reported no kernel.
-pub fn current(state: &PlacementState, liveness: &LivenessTracker, location_labels: &[String]) -> (Machines, bool) {
-    let (mut kernels, mut waits) = (kernels(state, liveness), false);
+/// The machines, and a store for which balancing has to wait: it runs without reporting a kernel, and a name may stand for an IP address.
+pub fn current(
+    state: &PlacementState,
+    liveness: &LivenessTracker,
+    location_labels: &[String],
+) -> (Machines, Option<StoreId>) {
+    let (mut kernels, mut awaited) = (kernels(state, liveness), None);
     if !state.cluster_version().allows(Gate::Since0_8) {
         let is_ip = |host: &&String| host.parse::<IpAddr>().is_ok();
         let has_both_kinds = |hosts: &BTreeSet<String>| (1..hosts.len()).contains(&hosts.iter().filter(is_ip).count());
         let mut hosts: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
         kernels.iter().for_each(|(peer_addr, kernel)| _ = hosts.entry(*kernel).or_default().insert(host_of(peer_addr)));
-        waits = hosts.contains_key(&0) && has_both_kinds(&hosts.values().flatten().cloned().collect());
+        if has_both_kinds(&hosts.values().flatten().cloned().collect()) {
+            let mut ids = state.present_stores().map(|record| StoreId(record.store.id));
+            awaited = ids.find(|id| liveness.kernel(*id) == 0 && !liveness.is_down(*id, Instant::now()));
+        }
         kernels.retain(|_, kernel| hosts[&*kernel].len() == 2 && has_both_kinds(&hosts[&*kernel]));
     }
-    (with_kernels(state, &kernels, location_labels), waits)
+    (with_kernels(state, &kernels, location_labels), awaited)
 }
 
 /// Says which replicas move once all kernels count.

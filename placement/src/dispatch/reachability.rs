@@ -60,9 +60,15 @@ pub async fn run(context: &PlacementContext, term: Term) {
 }
 
 async fn check(context: &PlacementContext, id: StoreId, witness: Option<StoreId>) -> Option<(StoreId, FailedCheck)> {
-    let called = context.store(witness.unwrap_or(id))?;
-    let checked = context.orders.check_connection(&called, witness.map(|_| id), plus_round_trips(CHECK_TIMEOUT));
-    Some((id, FailedCheck { witness, why: checked.await.err()?.why }))
+    let connect = |to: StoreId, onward: Option<StoreId>| {
+        Some(context.orders.check_connection(&context.store(to)?, onward, plus_round_trips(CHECK_TIMEOUT)))
+    };
+    let why = connect(witness.unwrap_or(id), witness.map(|_| id))?.await.err()?.why;
+    // A failure says nothing about the store if the witness could not be asked.
+    if let Some(witness) = witness {
+        connect(witness, None)?.await.ok()?;
+    }
+    Some((id, FailedCheck { witness, why }))
 }
 
 /// The stores to check, each with its witness.
@@ -74,10 +80,12 @@ fn suspects(leader_cache: &LeaderCache) -> BTreeMap<StoreId, Option<StoreId>> {
         (id, links.map(|link| StoreId(link.store_id)).filter(is_up).collect())
     };
     let up = || map.stores().filter(|store| store.is_up());
-    let mut witnesses = witnesses(&up().map(|store| missed_by(store.id)).collect());
-    // Nobody reports a link to a store that has lost its replicas meanwhile.
-    let earlier = leader_cache.dispatch.unreachable.iter().filter_map(|(id, failed)| Some((*id, failed.witness?)));
-    witnesses.extend(earlier.filter(|(_, witness)| is_up(witness)));
+    let missed: BTreeMap<StoreId, Vec<StoreId>> = up().map(|store| missed_by(store.id)).collect();
+    // Nobody reports a link to a store that has lost its replicas meanwhile. So its witness stays, unless that misses other stores too.
+    let unreachable = &leader_cache.dispatch.unreachable;
+    let is_sound = |id: &StoreId| missed.get(id).is_some_and(|ids| ids.iter().all(|id| unreachable.contains_key(id)));
+    let earlier = unreachable.iter().filter_map(|(id, failed)| Some((*id, failed.witness.filter(is_sound)?)));
+    let witnesses: BTreeMap<StoreId, StoreId> = earlier.chain(witnesses(&missed)).collect();
     let serves = |store: &StoreView| {
         let responds = |id: &RegionId| {
             map.region(*id).is_some_and(|region| {

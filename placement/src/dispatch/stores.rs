@@ -20,13 +20,13 @@ impl OperatorDispatcher {
         let now = Instant::now();
         self.sync_names(state, liveness, now);
         let emptied = member_list::stores_to_empty(state);
-        let (machines, balancing_waits) = machines::current(state, liveness, &self.settings.location_labels);
+        let (machines, awaited) = machines::current(state, liveness, &self.settings.location_labels);
         self.machines = machines;
         state.stores().for_each(|record| {
             let shall_hold_nothing = emptied.contains(&StoreId(record.store.id));
             let labels = self.location_of(record);
             self.sync_store(record, labels, liveness, shall_hold_nothing, now);
-            self.planner.map_mut().store_mut(StoreId(record.store.id)).is_warming_up |= balancing_waits;
+            self.planner.map_mut().store_mut(StoreId(record.store.id)).awaits_upgrade_of = awaited;
         });
         self.planner.map_mut().weigh();
         self.planner.map_mut().set_thin_load(|id| liveness.stats(id));

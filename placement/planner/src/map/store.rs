@@ -111,6 +111,8 @@ pub struct StoreView {
     pub is_set_aside: bool,
     /// It sends heartbeats, but others cannot connect to it. It gets no replicas and no leaders, and adds no room.
     pub is_unreachable: bool,
+    /// Balancing gives it no replicas until this store, which may share a machine with another, reports its kernel (`Gate::Since0_8`).
+    pub awaits_upgrade_of: Option<StoreId>,
     /// Its last heartbeat announced a shutdown.
     pub is_stopping: bool,
     /// The store reports that new connections between it and other stores fail, so other stores lead its regions.
@@ -174,6 +176,7 @@ impl StoreView {
             full: false,
             is_set_aside: false,
             is_unreachable: false,
+            awaits_upgrade_of: None,
             is_stopping: false,
             new_connections_fail: false,
             full_at_bytes: 0,

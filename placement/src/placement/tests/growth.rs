@@ -119,6 +119,8 @@ async fn before_the_rise_a_name_and_an_ip_address_stay_one_machine() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(world.store(world.ids[3]).await.replicas, 0, "stores of the previous release report no kernel");
+    let balance = world.balance().await;
+    assert!(format!("{balance:?}").contains("is unknown until it runs braid 0.8"), "{balance:?}");
     world.ids.iter().zip([1, 2, 3, 1]).for_each(|(id, kernel)| world.group.stores.set_kernel(*id, kernel));
     world.until("replicas", async |world: &World| (world.store(world.ids[3]).await.replicas > 0).then_some(())).await;
     world.until_balanced().await;

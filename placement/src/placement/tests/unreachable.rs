@@ -127,3 +127,14 @@ async fn a_link_counts_only_between_stores_that_share_a_region() {
     }
     world.group.stop_all().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_store_is_not_blamed_for_a_witness_that_placement_cannot_ask() {
+    let mut world = World::start(1, 3, paused).await;
+    let (cut_off, others) = (world.ids[2], &world.ids[..2]);
+    others.iter().for_each(|other| world.group.stores.block(Some(*other), cut_off));
+    until_state(&world, cut_off, "unreachable").await;
+    others.iter().for_each(|other| world.group.stores.block(None, *other));
+    until_state(&world, cut_off, "up").await;
+    world.group.stop_all().await;
+}
