@@ -15,5 +15,5 @@ fn main() {
         // librocksdb-sys links the standard library.
         .cpp_link_stdlib(None)
         .file(SOURCE)
-        .compile("braid_file_cuts");
+        .compile("file_cuts");
 }

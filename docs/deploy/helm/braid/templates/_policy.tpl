@@ -1,15 +1,20 @@
 {{- /* The spec of the release's NetworkPolicy; empty: it has none. If the values say nothing, an upgrade leaves the policy as it is. */}}
 {{- define "braid.policy" -}}
 {{- $policy := .Values.networkPolicy }}{{ $name := printf "%s-peers" (include "braid.name" .) }}
+{{- /* The service says whether there may be a policy, because a deployer who has never made one may not be allowed to read any. */}}
+{{- $service := lookup "v1" "Service" .Release.Namespace $name }}
+{{- /* Gate::Since0_8: the previous chart had `enabled: true` by default, and no annotation. Beside another policy, it made none. */}}
+{{- $isPrevious := hasPrefix "0.7." (dig "metadata" "labels" "app.kubernetes.io/version" "" $service) }}
+{{- if and $isPrevious $policy.enabled (not $policy.from) }}
+{{- if not (include "braid.has" (list . "networking.k8s.io/v1" "NetworkPolicy" $name)) }}
+{{- fail "networkPolicy.enabled would add a policy that admits all clients to pods that another policy protects: set networkPolicy.enabled=null to add none, or list the clients in networkPolicy.from" }}
+{{- end }}
+{{- end }}
 {{- if kindIs "bool" $policy.enabled }}
 {{- if $policy.enabled }}{{ include "braid.policy.ofValues" . }}{{ end }}
 {{- else if or $policy.from $policy.ports }}
 {{- include "braid.policy.ofValues" . }}
 {{- else }}
-{{- /* The service says whether there may be one, because a deployer who has never made a policy may not be allowed to read any. */}}
-{{- $service := lookup "v1" "Service" .Release.Namespace $name }}
-{{- /* Gate::Since0_8: the previous chart made a policy by default, without the annotation. */}}
-{{- $isPrevious := hasPrefix "0.7." (dig "metadata" "labels" "app.kubernetes.io/version" "" $service) }}
 {{- if or $isPrevious (dig "metadata" "annotations" "braid/network-policy" "" $service) }}
 {{- if include "braid.has" (list . "networking.k8s.io/v1" "NetworkPolicy" $name) }}
 {{- toYaml (lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace $name).spec }}

@@ -193,7 +193,10 @@ fn position(text: &str) -> Result<VerifyPosition, String> {
 fn rate(text: &str) -> Result<u64, String> {
     let size = text.trim().trim_end_matches("/s");
     match byte_size::parse(size).ok_or_else(|| format!("{text:?} is not a number of bytes such as 100MB"))? {
-        _ if size.trim_end().ends_with('b') => Err("a small b means bits; specify bytes, such as 100MB".to_owned()),
+        // People who write everything in lower case mean bytes.
+        _ if size.trim_end().ends_with('b') && size.contains(char::is_uppercase) => {
+            Err("a small b means bits; specify bytes, such as 100MB".to_owned())
+        }
         ..100_000 => Err("the rate is too low; specify at least 100KB".to_owned()),
         bytes => Ok(bytes),
     }
@@ -217,6 +220,7 @@ mod tests {
         assert_eq!(rate("100 MiB/s"), Ok(100 << 20));
         assert_eq!(rate("5000000"), Ok(5_000_000));
         assert_eq!(rate("1.5GB"), Ok(1_500_000_000));
+        assert_eq!(rate("100mb"), rate("100MB"));
         for wrong in ["", "fast", "100Mb/s", "1 Gib", "100XB", "1", "99999999999999999999"] {
             assert!(rate(wrong).is_err(), "{wrong}");
         }
