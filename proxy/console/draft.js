@@ -16,6 +16,8 @@ const LINE_ENDS = /\r\n?|\n/g;
 
 const utf8 = (/** @type {string} */ text) => new TextEncoder().encode(text);
 
+const escapeText = (/** @type {string} */ text) => text.replaceAll("\\", "\\\\").replaceAll("\r", escaped);
+
 /** The bytes that a text area stands for. @param {string} text @param {string} format */
 const bytesOf = (text, format) => (format === "escaped" ? keyBytes(text) : utf8(format === "crlf" ? text.replaceAll("\n", "\r\n") : text));
 
@@ -31,7 +33,7 @@ function formatOf(bytes) {
 function textOf(bytes, format) {
   const text = plainText(bytes);
   if (format !== "escaped") return text?.replace(LINE_ENDS, "\n") ?? null;
-  return text === null ? keyInAscii(bytes) : text.replaceAll("\\", "\\\\").replaceAll("\r", escaped);
+  return text === null ? keyInAscii(bytes) : escapeText(text);
 }
 
 /** Takes over pastes and drops for which `insert` returns true. @param {HTMLElement} field @param {(text: string) => boolean} insert */
@@ -57,7 +59,9 @@ export function keyField(value) {
 export function valueFields(initial) {
   const area = el("textarea", { name: "value", spellcheck: "false" });
   const list = el("select", { name: "format" }, Object.entries(FORMATS).map(([value, text]) => el("option", { value }, text)));
-  let format = "";
+  // A paste has escape sequences only if the user has chosen the format, or has copied it from this area.
+  let [format, isChosen, copied] = ["", false, ""];
+  area.oncopy = area.oncut = () => { copied = area.value.slice(area.selectionStart, area.selectionEnd); };
   const show = (/** @type {Uint8Array} */ bytes, wanted = formatOf(bytes)) => {
     const text = textOf(bytes, wanted);
     if (text === null) throw new Error("These bytes are not text, so the format stays.");
@@ -67,13 +71,18 @@ export function valueFields(initial) {
   list.onchange = () => {
     try {
       show(bytesOf(area.value, format), list.value);
+      isChosen = format === "escaped";
     } catch (error) {
       list.value = format;
       say(error.message);
     }
   };
   onPaste(area, (pasted) => {
-    if (format === "escaped") return pasted.includes("\r") && replaceSelection(area, pasted.replaceAll("\r", escaped));
+    if (format === "escaped") {
+      if (pasted.replace(LINE_ENDS, "\n") === copied && copied.includes("\\")) return false;
+      const text = isChosen ? pasted.replaceAll("\r", escaped) : escapeText(pasted);
+      return text !== pasted && replaceSelection(area, text);
+    }
     // The browser's own paste can be undone, so it is used wherever it keeps the bytes.
     if (formatOf(utf8(pasted)) === format || !/[\r\n]/.test(pasted)) return false;
     const [before, after] = [area.value.slice(0, area.selectionStart), area.value.slice(area.selectionEnd)].map((text) => bytesOf(text, format));

@@ -57,6 +57,12 @@ fn pasted_line_ends_are_stored(browser: &Browser, cluster: &TestCluster) {
         submit(browser, "Write");
         assert_eq!(stored(cluster, "over").0, text.as_bytes());
     }
+    // The first paste changes the format, which must not change the meaning of the second.
+    edit(browser, cluster, "over");
+    browser.pastes(DRAFT, "a\r\nb\n");
+    browser.pastes(DRAFT, r"C:\\dir\x41");
+    submit(browser, "Write");
+    assert_eq!(stored(cluster, "over").0, br"C:\\dir\x41");
     // Into a text with other line ends.
     put_all(cluster, [("over", "a\r\nb")]);
     edit(browser, cluster, "over");
