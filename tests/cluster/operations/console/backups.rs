@@ -48,7 +48,7 @@ fn a_destinations_row_follows_its_runs() {
     visit(&browser, &cluster, "backups");
     cases!(
         the_schedule_is_a_deadline(&browser, &cluster, &top),
-        a_relative_path_and_a_link_are_the_same_destination(&browser, &cluster, &top),
+        a_relative_path_is_the_same_destination(&browser, &cluster, &top),
         a_backup_without_a_schedule_ends_the_warning(&browser, &cluster, &top),
         a_failed_run_is_shown_until_one_succeeds(&browser, &cluster, &top),
         a_forgotten_destination_has_not_caught_up(&browser, &cluster, &top),
@@ -63,9 +63,8 @@ fn the_schedule_is_a_deadline(browser: &Browser, cluster: &TestCluster, top: &st
     browser.must_lack("every 2 h");
 }
 
-fn a_relative_path_and_a_link_are_the_same_destination(browser: &Browser, cluster: &TestCluster, top: &str) {
-    std::os::unix::fs::symlink("bk", format!("{top}/link")).expect("there is room");
-    for (written, hours) in [("./bk", 3), ("link/", 4)] {
+fn a_relative_path_is_the_same_destination(browser: &Browser, cluster: &TestCluster, top: &str) {
+    for (written, hours) in [("./bk", 3), ("dev/../bk/", 4)] {
         says(backup(cluster, &["create", written, "--next-within", &format!("{hours}h")]).current_dir(top));
         let only = "[count(../tr)=1]";
         browser.shows(&format!("{}[td='create, due within {hours} h']{only}", row(&format!("{top}/bk"))));

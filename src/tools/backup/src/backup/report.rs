@@ -1,7 +1,7 @@
 //! Reports to the cluster how current a backup of it is, so that `braid admin health` and an alert notice if the backup falls behind, fails
 //! from the start, or is no longer made.
 
-use std::path::PathBuf;
+use std::path::{Component, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -22,13 +22,15 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time limit for ending the schedule files. A destination is often forgotten because it is gone.
 const END_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The name under which the cluster knows `dest`. A directory has one name, however it is written, and also before it exists.
+/// The name under which the cluster knows `dest`: for a directory, its absolute path. Links are not resolved, because a job whose link is
+/// moved would leave a record that stays late.
 pub fn name_of(dest: &str) -> String {
-    let resolved = |path: PathBuf| {
-        path.ancestors().find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)))
+    let Some(path) = std::path::absolute(dest).ok().filter(|_| !dest.contains("://")) else {
+        return bare(dest).to_owned();
     };
-    let dir = std::path::absolute(dest).ok().filter(|_| !dest.contains("://")).and_then(resolved);
-    bare(&dir.map_or(dest.into(), |dir| dir.display().to_string())).to_owned()
+    let mut name = PathBuf::new();
+    path.components().for_each(|part| if part == Component::ParentDir { _ = name.pop() } else { name.push(part) });
+    name.display().to_string()
 }
 
 /// The place in the reports of `braid backup create` to the destination `name`. Those of `follow` have `name` itself.
@@ -67,7 +69,7 @@ pub async fn is_at(client: &CommandClient, place: &str, time: i64, next: Duratio
 /// Runs `braid backup forget`.
 pub async fn forget(args: &ConnectionArgs, dest: &str) -> Result<()> {
     let client = args.client()?;
-    // First as it is written: that is how `health` shows it, and resolving it hangs if its mount does.
+    // Releases before 0.8.0 named a record as the user had written it.
     destination_hold::forget(&client, bare(dest)).await?;
     if let Some(name) = Some(name_of(dest)).filter(|name| name != bare(dest)) {
         destination_hold::forget(&client, &name).await?;

@@ -642,17 +642,10 @@ async fn a_run_that_fails_from_the_start_is_announced_to_any_server_that_is_up()
 
 #[test]
 fn a_destination_has_one_name_however_it_is_written() {
-    let dir = tempfile::tempdir().expect("room");
-    let top = dir.path().canonicalize().expect("it exists").display().to_string();
-    std::fs::create_dir(format!("{top}/real")).expect("room");
-    std::os::unix::fs::symlink("real", format!("{top}/link")).expect("room");
-    let name = format!("{top}/real/backups");
-    for exists in [false, true] {
-        for written in ["real/backups/", "./real//backups", "link/backups", "real/../link/backups/."] {
-            assert_eq!(report::name_of(&format!("{top}/{written}")), name, "{written}, exists: {exists}");
-        }
-        std::fs::create_dir_all(&name).expect("room");
+    for written in ["/srv/backups/", "/srv/./backups", "/srv//backups/.", "/srv/app/../backups"] {
+        assert_eq!(report::name_of(written), "/srv/backups", "{written}");
     }
+    assert_eq!(report::name_of("/proc/self"), "/proc/self", "a link keeps its name");
     let here = std::env::current_dir().expect("a working directory");
     assert_eq!(report::name_of("./backups/"), here.join("backups").display().to_string());
     assert_eq!(report::name_of("s3://bucket/prefix/"), "s3://bucket/prefix");
