@@ -1,7 +1,7 @@
 //! What will move, found by running the schedulers on a copy of the map in which every move ends at once.
 //!
 //! The real moves can differ in detail, because several are in progress together, and because sizes and loads change. Splits and merges
-//! are not followed. Paused schedulers count as resumed.
+//! are not followed. Paused schedulers count as resumed, and unresponsive stores as back unless they are given up.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ impl Planner {
     /// The state after the operators in progress. This copies every region's record.
     pub fn project(&self, now_ms: u64) -> Projection {
         let config = PlannerConfig { plans_per_round: 1, load_settle_ms: 0, ..self.config.clone() };
-        Projection { map: self.map.settled(&config.learning), config, now_ms }
+        Projection { map: self.map.settled(&config, now_ms), config, now_ms }
     }
 }
 

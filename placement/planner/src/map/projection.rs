@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Peer;
 
-use super::{RegionBackoff, RegionMap, RegionView, TargetPlacement};
+use super::{RegionBackoff, RegionMap, RegionView, StoreAvailability, TargetPlacement};
+use crate::PlannerConfig;
 
 impl RegionMap {
-    /// What schedulers read of this map, after all that only takes time: operators, catching up, and backoffs.
-    pub(crate) fn settled(&self, learning: &BTreeSet<StoreId>) -> Self {
+    /// What schedulers read of this map, after all that only takes time: operators, catching up, backoffs, and the return of stores
+    /// that are not given up yet.
+    pub(crate) fn settled(&self, config: &PlannerConfig, now_ms: u64) -> Self {
         let mut map = Self {
             regions: self.regions.clone(),
             unreported: self.unreported.clone(),
@@ -36,11 +38,14 @@ impl RegionMap {
         };
         for store in map.stores.values_mut() {
             (store.receiving, store.sending, store.receiving_bytes, store.is_warming_up) = (0, 0, 0, false);
+            if !config.should_replace_store(store, now_ms) {
+                (store.state, store.unresponsive_ms, store.is_stopping) = (StoreAvailability::Up, 0, false);
+            }
         }
         map.regions.values_mut().for_each(|region| region.backoff = RegionBackoff::default());
         for region in self.index.unhealthy.union(&self.index.moving).filter_map(|id| self.regions.get(id)) {
             let stays = || TargetPlacement { stores: region.stores().collect(), leader: None };
-            map.settle(region.id(), &region.goal.clone().unwrap_or_else(stays), learning);
+            map.settle(region.id(), &region.goal.clone().unwrap_or_else(stays), &config.learning);
         }
         map
     }
@@ -66,7 +71,7 @@ impl RegionMap {
         }
         self.change_region(id, |region| {
             let reported = &mut region.reported;
-            reported.down.retain(|down| peers.iter().any(|peer| peer.id == down.0));
+            reported.down.clear();
             reported.region.peers = peers;
             reported.leader = reported.region.peer_on(leader).map_or(PeerId::INVALID, |peer| PeerId(peer.id));
             (reported.catching_up, reported.joint, reported.copying) = (Vec::new(), false, false);

@@ -203,3 +203,13 @@ fn added_stores_are_forecast_in_the_smallest_zone() {
     assert!((0.94..=1.0).contains(&copied), "each gets half of the data: {forecast:?}");
     assert_eq!(cluster.sim.planner.map().stores().count(), 4);
 }
+
+#[test]
+fn a_forecast_assumes_that_an_unresponsive_store_comes_back() {
+    let mut cluster = Cluster::new(0, 48);
+    cluster.grow(3);
+    let bytes = |sim: &Sim| sim.planner.project(sim.now_ms).forecast().total().bytes;
+    let with_all = bytes(&cluster.sim);
+    cluster.sim.kill(3);
+    assert!(with_all > 0 && bytes(&cluster.sim).abs_diff(with_all) as f64 <= FEW_REGIONS);
+}
