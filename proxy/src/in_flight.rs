@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn calls_are_limited_for_each_connection_and_by_the_budget() {
-        let budget = MemoryBudget::with_total(4 * CALL_BYTES, 100 * CALL_BYTES);
+        let budget = MemoryBudget::with_total(4 * CALL_BYTES, 1 << 30);
         let (all, clients) = (InFlight::new(budget.clone()), [client(&budget), client(&budget)]);
         let calls =
             clients.each_ref().map(|it| std::iter::from_fn(|| it.begin_call(|| false).ok()).collect::<Vec<_>>());

@@ -86,7 +86,8 @@ impl MemoryBudget {
             Overhead::Message => (self.available() / 8 * 5).saturating_sub(self.overhead(kind)),
         };
         let free = self.total().saturating_sub(self.all_overhead() + self.held().min(self.limit()));
-        let reserved = (self.total() / CALL_RESERVE_SHARE).saturating_sub(self.overhead(Overhead::Call));
+        let reserved =
+            (self.total() / CALL_RESERVE_SHARE).min(self.limit()).saturating_sub(self.overhead(Overhead::Call));
         match kind {
             Overhead::Call => below_ceiling.min(free).max(reserved),
             _ => below_ceiling.min(free.saturating_sub(reserved)),

@@ -115,7 +115,7 @@ impl EndpointDialler {
     #[cfg(test)]
     pub(crate) fn first_expiry(&self) -> Option<i64> {
         let (credentials, _) = self.tls.as_ref()?;
-        credentials.loaded().into_iter().map(|loaded| loaded.ends).min()
+        credentials.loaded().into_iter().map(|loaded| loaded.first_to_end().end).min()
     }
 
     pub(crate) fn plain() -> Self {
