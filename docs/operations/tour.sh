@@ -56,7 +56,7 @@ await() {
 # Whether placement's figures include the tour's writes. Stores measure and report their keys and their space only periodically.
 is_reported() {
     keys=$("$etcdctl" --endpoints="$endpoint" get '' --from-key --limit=1 --write-out=fields | sed -n 's/^"Count" : //p')
-    [ "$(admin region list | sed -n 's/.* listed, with about \([0-9]*\) key.*/\1/p')" -ge "$keys" ] &&
+    [ "$(admin region list | sed -n 's/.* listed, with about \([0-9]*\) key.*/\1/p')" -eq "$keys" ] &&
         ! admin store list | grep -qE 'room for new data: unknown| [01] B '
 }
 
