@@ -44,9 +44,16 @@ func policies(helm *helm, server *apiServer) error {
 		}
 	}
 	// Gate::Since0_8: a release of the previous chart has a policy although its values ask for none, and its service has no annotation.
-	err := server.ask(http.MethodPatch, "api/v1/namespaces/"+namespace+"/services/after-braid-peers?fieldManager=helm",
-		`{"metadata": {"annotations": {"braid/network-policy": null}, "labels": {"app.kubernetes.io/version": "0.7.0"}}}`)
-	if err != nil {
+	for _, name := range []string{before.name, after.name} {
+		err := server.ask(http.MethodPatch, "api/v1/namespaces/"+namespace+"/services/"+name+"-braid-peers?fieldManager=helm",
+			`{"metadata": {"annotations": {"braid/network-policy": null}, "labels": {"app.kubernetes.io/version": "0.7.0"}}}`)
+		if err != nil {
+			return err
+		}
+	}
+	// Beside another policy, that chart made none, although `enabled` was its default.
+	_, err := helm.run("upgrade", before.name, helm.chart, "--set", "networkPolicy.enabled=true")
+	if err := errors.Join(refused(err, "admits all clients"), before.admits("")); err != nil {
 		return err
 	}
 	for range 2 {
