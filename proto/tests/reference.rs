@@ -24,7 +24,7 @@ To call the services from a program, generate a client from the proto files, wit
 grpcurl -plaintext -import-path proto/proto -proto braid/admin.proto 127.0.0.1:2379 braid.Admin/StoreList
 ```
 
-- With [authentication](../operations/users.md), a call needs the role `braid-admin` or `root`. [Ports](../operations/ports.md) lists which.
+- With [authentication](../operations/users.md), most calls need the role `braid-admin` or `root`. [Ports](../operations/ports.md) lists which.
 - If a response has the field `failed` and that is not empty, the request was not executed. The text says why, and what to do.
 - Messages stay [compatible](../contributing.md#compatibility) with the previous and the next release.
 

@@ -130,7 +130,7 @@ async function swap({ key, mod_revision = "0" }, request) {
   return succeeded ? null : responses[0].response_range.kvs?.[0] || { key };
 }
 
-/** etcd's error is the same for a quota and a full store. Only administrators can tell them apart. @param {string} key */
+/** etcd's error is the same for a quota and a full store. The quotas that the user may see tell them apart. @param {string} key */
 async function whyFull(key) {
   const { quotas = [] } = await admin("QuotaList", {}).catch(() => ({ quotas: [] }));
   const quota = quotas.find(({ prefix = "", state }) => state === "BLOCKED" && atob(key).startsWith(atob(prefix)));

@@ -48,7 +48,7 @@ export const recentEvents = (title, kind, seconds) => part(() => {
   const [{ events = [] }, { stores = [] }] = values(query("Events", { period: { seconds }, limit: 200 }), query("StoreList"));
   const chosen = events.filter((event) => event.kind === kind);
   return chosen.length > 0 && section(title, paged(chosen, (page) => eventTable(page, stores), { name: "events", length: 5 }));
-});
+}, () => null);
 
 /** @param {ClusterEvent[]} events @param {StoreState[]} stores */
 export const eventTable = (events, stores) => table([

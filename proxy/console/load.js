@@ -2,7 +2,7 @@
 
 import { address, folderLink, link, paged, period, periodChoice, valueLink } from "./address.js";
 import { HIDDEN, clientLink, clientName, gaps, prefixLink, prefixTitle, suspectList } from "./insight.js";
-import { query, values } from "./live.js";
+import { part, query, values } from "./live.js";
 import { bar, el, facts, keyLabel, section, table } from "./page.js";
 import { REQUESTS_MAX, slowTable } from "./slow.js";
 import { clock, comparable, fromBase64, keyBytes, keyText, percent, rangeText, rate, size, visible } from "./text.js";
@@ -30,9 +30,9 @@ export function show() {
 
 /** @param {{client?: string, user?: string, key?: string, prefix?: string}} subject A client with its user, a key, or a prefix. */
 function showOne({ client, user, key, prefix }) {
-  const [answer, { suspects = [] }, { requests = [], omitted }, { stores = [] }] = values(
-    query("Load", { period: period() }), query("Calls", { period: { seconds: 10 } }),
-    query("SlowRequests", { period: period(), limit: REQUESTS_MAX }), query("StoreList"));
+  // The role braid-monitor may read only the load.
+  const [calls, slow, listing] = [query("Calls", { period: { seconds: 10 } }), query("SlowRequests", { period: period(), limit: REQUESTS_MAX }), query("StoreList")];
+  const answer = query("Load", { period: period() }).get();
   const wanted = comparable(keyBytes(key || prefix || ""));
   const { clients = [], client_prefixes = [], prefixes = [], keys = [], watches = [] } = answer.sources || {};
   const isAbout = (/** @type {{client?: string, user?: string, key?: string}} */ one) => {
@@ -43,16 +43,19 @@ function showOne({ client, user, key, prefix }) {
   const keysLink = key ? valueLink(key) : prefix && folderLink(wanted === "\0" ? "" : prefix);
   return [
     heading(client ? "Client " : key ? "Key " : "Prefix ", keyLabel(client ? clientName({ client, user }) : prefixTitle(keyText(keyBytes(key || prefix))))),
-    suspectList(suspects.filter(isAbout), stores),
+    suspectList((calls.peek()?.suspects || []).filter(isAbout), listing.peek()?.stores || []),
     gaps(answer),
     source ? figures(answer, source) : el("p", {}, "Not among the top sources of load in this period."),
     el("div", { class: "row links" }, keysLink && el("a", { href: keysLink }, key ? "Show value" : "Show keys"),
       el("a", { href: link("load", chosenTime()) }, "All sources of load")),
     client ? [lists(answer, { prefixes: client_prefixes.filter(isAbout) }), mainTargets(keys.filter(isAbout), watches.filter(isAbout))]
       : clientsOf(answer, wanted, Boolean(key)),
-    section(period().seconds ? "Slow requests" : "Slow requests in the last hour",
-      omitted > 0 && el("p", { class: "note" }, `Only the cluster's slow requests since ${clock(requests.at(-1).unix_ms)} were searched.`),
-      paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS })),
+    part(() => {
+      const [{ requests = [], omitted }, { stores = [] }] = values(slow, listing);
+      return section(period().seconds ? "Slow requests" : "Slow requests in the last hour",
+        omitted > 0 && el("p", { class: "note" }, `Only the cluster's slow requests since ${clock(requests.at(-1).unix_ms)} were searched.`),
+        paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS }));
+    }, () => null),
   ];
 }
 

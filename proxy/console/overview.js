@@ -13,14 +13,15 @@ import { count, counted, duration, size, visible } from "./text.js";
 export const show = () => part(forAdministrators, forEverybody);
 
 // Any placement member reports the health of the cluster. Only the leader has the rest, so without one it comes late, or not at all.
+// The role braid-monitor sees only the health.
 function forAdministrators() {
   const health = query("Health").get();
   const [listing, calls] = [query("StoreList"), query("Calls", { period: period() })];
   const suspects = suspectList(calls.peek()?.suspects || [], listing.peek()?.stores || []);
   return [
     verdict(health, suspects),
-    part(() => figures(...values(listing, query("Status"), query("Balance")))),
-    part(() => callCharts(...values(calls, readEvents()))),
+    part(() => figures(...values(listing, query("Status"), query("Balance"))), () => null),
+    part(() => callCharts(...values(calls, readEvents())), () => null),
     health.tolerance && section("Fault tolerance", el("p", {}, visible(`The cluster ${health.tolerance.summary}.`))),
     health.replica_check && section("Replica consistency check", el("p", {}, comparison(health.replica_check))),
     placementMembers(health),

@@ -382,10 +382,12 @@ impl Auth {
         self.tokens.issue(name, revision, &self.state.read(), version)
     }
 
-    /// The same while placement has no leader: only for administrators, and only for calls with [`RightsAge::Any`].
+    /// The same while placement has no leader: only for administrators and monitors, and only for calls with [`RightsAge::Any`].
     pub(crate) fn issue_limited(&self, name: &str, revision: u64) -> Result<String, Status> {
         let state = self.state.read();
-        state.require_admin(name).map_err(|_| error::NO_LEADER)?;
+        if !state.is_monitor(name) {
+            state.require_admin(name).map_err(|_| error::NO_LEADER)?;
+        }
         self.tokens.issue_limited(name, revision, &state)
     }
 
@@ -443,6 +445,11 @@ impl Caller {
         known.auth.state.read().require_admin(&known.name).map_err(audit::deny)
     }
 
+    /// The same for calls that continue either way, and so are not audited as denied.
+    pub fn is_admin(&self) -> bool {
+        self.0.as_ref().is_none_or(|known| known.auth.state.read().require_admin(&known.name).is_ok())
+    }
+
     /// Fails unless the caller has all rights.
     ///
     /// # Errors
@@ -455,6 +462,11 @@ impl Caller {
     /// The same for calls that continue either way, and so are not audited as denied.
     pub fn is_root(&self) -> bool {
         self.0.as_ref().is_none_or(|known| known.auth.state.read().require_root(&known.name).is_ok())
+    }
+
+    /// See [`AuthStore::is_monitor`].
+    pub fn is_monitor(&self) -> bool {
+        self.0.as_ref().is_none_or(|known| known.auth.state.read().is_monitor(&known.name))
     }
 
     /// Fails unless the caller has this access to all of `keys`.

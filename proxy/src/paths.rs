@@ -6,7 +6,7 @@
 
 use BrowserAccess::{Allowed, Opened, Own, Read, Rejected};
 use PortKind::{Clients, Cluster, Metrics};
-use RequiredAccess::{Administrator, Keys, Nothing, OfCall, Root, User};
+use RequiredAccess::{Administrator, Keys, Monitor, Nothing, OfCall, Root, User};
 
 /// The ports, by the flags that set them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +56,8 @@ pub enum RequiredAccess {
     Keys,
     /// The role `braid-admin` or `root`.
     Administrator,
+    /// The role `braid-monitor`, or what the row of its service needs.
+    Monitor,
     /// The role `root`.
     Root,
     /// The same as the gRPC call that it stands for.
@@ -100,10 +102,17 @@ pub const ROWS: &[PathRule] = &[
     row("/etcdserverpb.Auth/AuthStatus", &[Clients], Rejected, Nothing),
     row("/grpc.health.v1.Health/", &[Clients], Rejected, Nothing),
     row("/braid.Admin/", &[Clients, Cluster], Rejected, Administrator),
+    row("/braid.Admin/Health", &[Clients, Cluster], Rejected, Monitor),
+    row("/braid.Admin/Load", &[Clients, Cluster], Rejected, Monitor),
+    // Users who neither administer nor monitor see only the quotas of prefixes that they may read.
+    row("/braid.Admin/QuotaList", &[Clients, Cluster], Rejected, User),
     row("/braid.Admin/PeerCredential", &[Clients, Cluster], Rejected, Root),
     row("/braid.Inspect/", &[Clients], Rejected, Administrator),
     row("/braid.Bundle/", &[Clients, Cluster], Rejected, Root),
     row("/braid.Archival/", &[Clients], Rejected, Root),
+    // Monitors may hold only the newest revision, and read only sizes.
+    row("/braid.Archival/KeepHistory", &[Clients], Rejected, Monitor),
+    row("/braid.Archival/ReadVersions", &[Clients], Rejected, Monitor),
     row("/braid.Restoration/", &[Clients], Rejected, Root),
     row("/braid.Restoration/ReportRestore", &[Clients], Rejected, Keys),
     row("/braid.Raft/", &[Cluster], Rejected, Nothing),
@@ -186,6 +195,7 @@ mod tests {
                 User => "any user",
                 Keys => "the keys",
                 Administrator => "`braid-admin`",
+                Monitor => "also `braid-monitor`",
                 Root => "`root`",
                 OfCall => "as over gRPC",
             };

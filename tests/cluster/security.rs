@@ -4,6 +4,7 @@ mod access;
 mod audit;
 mod auth;
 mod inherited_guards;
+mod monitor;
 mod peer_credential;
 mod peer_tls_rollout;
 pub(crate) mod tls;

@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use crate::role::RoleEntry;
 use crate::rows::AuthRowKey;
-use crate::store::{AuthStore, ROOT, UserEntry};
+use crate::store::{AuthStore, MONITOR, ROOT, UserEntry};
 
 /// Keys for signing tokens: the newest, and the previous one until its tokens have expired.
 const KEYS_MAX: usize = 2;
@@ -68,9 +68,9 @@ impl AuthStore {
             Change::Enable(_) | Change::Replace(_) => false,
             _ if !self.enabled => true,
             Change::AddUser(_) | Change::AddRole(_) | Change::GrantRole(_) => true,
-            // A permission replaces the one for the same keys, which may allow more.
+            // A permission replaces the one for the same keys, which may allow more. Any permission ends the rights of `MONITOR`.
             Change::GrantPermission(AuthRoleGrantPermissionRequest { name, perm: Some(new) }) => {
-                self.roles.get(name).is_some_and(|role| !role.has(&new.key, &new.range_end))
+                name != MONITOR && self.roles.get(name).is_some_and(|role| !role.has(&new.key, &new.range_end))
             }
             _ => false,
         }

@@ -21,6 +21,8 @@ use crate::rows::AuthRowKey;
 pub const ROOT: &str = "root";
 /// The role for `braid admin`. It gives no rights to keys.
 pub const ADMIN: &str = "braid-admin";
+/// The role for monitoring and billing. It shows health, load and sizes, with the names of users and keys, but no values.
+pub const MONITOR: &str = "braid-monitor";
 /// The rows touched by this many recent changes are remembered, for proxies that follow. Those that lag further behind receive everything.
 const RECENT_MAX: usize = 1_024;
 
@@ -156,6 +158,13 @@ impl AuthStore {
             Some(user) if user.has_role(ADMIN) => Ok(()),
             _ => self.require_root(name),
         }
+    }
+
+    /// Whether `name` is root or has the role [`MONITOR`]. That role counts only while it has no permissions: a role with permissions was
+    /// created for something else, in etcd or in a release that gave the name no meaning, and its users must not gain rights.
+    pub fn is_monitor(&self, name: &str) -> bool {
+        let counts = self.roles.get(MONITOR).is_some_and(|role| role.permissions().is_empty());
+        self.user(name).is_some_and(|user| user.is_root() || counts && user.has_role(MONITOR))
     }
 
     fn rights(&self, user: &UserEntry) -> RangePermissions {

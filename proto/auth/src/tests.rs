@@ -262,6 +262,30 @@ fn a_change_among_ten_thousand_users_touches_only_whom_it_concerns() {
 }
 
 #[test]
+fn the_monitor_role_counts_only_without_permissions() {
+    let (mut auth_store, role) = (AuthStore::default(), || store::MONITOR.to_owned());
+    for name in ["root", "ann", "bob"] {
+        auth_store.apply(Change::AddUser(AuthUserAddRequest { name: name.into(), ..Default::default() })).unwrap();
+    }
+    for change in [
+        Change::AddRole(AuthRoleAddRequest { name: role() }),
+        Change::GrantRole(AuthUserGrantRoleRequest { user: "ann".into(), role: role() }),
+        Change::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }),
+        Change::Enable(AuthEnableRequest {}),
+    ] {
+        auth_store.apply(change).unwrap();
+    }
+    let monitors = |auth_store: &AuthStore| ["root", "ann", "bob", "nobody"].map(|name| auth_store.is_monitor(name));
+    assert_eq!(monitors(&auth_store), [true, true, false, false]);
+    assert!(auth_store.require_admin("ann").is_err() && !auth_store.is_permitted("ann", Access::Read, b"a", b""));
+
+    let perm = Some(Permission { key: "a".into(), ..Permission::default() });
+    auth_store.apply(Change::GrantPermission(AuthRoleGrantPermissionRequest { name: role(), perm })).unwrap();
+    assert_eq!(monitors(&auth_store), [true, false, false, false]);
+    assert_eq!(auth_store.restricting_version(), auth_store.version());
+}
+
+#[test]
 fn only_a_change_that_can_take_a_right_away_raises_the_restricting_version() {
     let allowed = |auth_store: &AuthStore| {
         let questions = NAMES.into_iter().flat_map(|name| landmarks().into_iter().map(move |key| (name, key)));

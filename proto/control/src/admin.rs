@@ -28,6 +28,9 @@ pub const EVICT_LABEL: (&str, &str) = ("evict-leaders", "true");
 /// The kinds of health findings whose texts have the keys and values of history cursors.
 pub const CURSOR_FINDINGS: [&str; 2] = ["history_cursor", "history_cursor_ignored"];
 
+/// The kind of the health finding whose text names the user of a client's certificate.
+pub const CLIENT_CERTIFICATE_FINDING: &str = "client_certificate_expiry";
+
 /// The requests and responses that [`admin_calls`](crate::admin_calls) names. Stores' reports share some of them.
 pub mod messages {
     pub use braid_proto::pb::{
@@ -42,7 +45,7 @@ pub mod messages {
 /// documentation. The messages are in [`messages`].
 ///
 /// The kind is `question`, `order` (its response has a text for people, `failed`), `diagnosis` (a question that members answer even if
-/// they know of no leader), `recent` (a question about the last hour, whose answer depends on the caller's rights) or `secret` (a question
+/// they know of no leader), `recent` (a question about recent use, whose answer depends on the caller's rights) or `secret` (a question
 /// that only root may ask, and that is audited).
 /// `repeat` is `Freely` if a second copy of the call does no harm, even if it arrives after later calls; otherwise `IfNotDone`.
 #[macro_export]
@@ -72,7 +75,7 @@ macro_rules! admin_calls {
             /// Pauses, resumes and configures schedulers. A late copy would undo a later change.
             scheduler_set(SchedulerSetRequest) -> SchedulerSetResponse: order, IfNotDone;
             /// Quotas, and how much of each is used.
-            quota_list(QuotaListRequest) -> QuotaListResponse: question, Freely;
+            quota_list(QuotaListRequest) -> QuotaListResponse: recent, Freely;
             /// Operators in progress, and those that have ended.
             operator_list(OperatorListRequest) -> OperatorListResponse: question, Freely;
             /// Cancels operators. The second time it fails, because there are none.

@@ -5,14 +5,16 @@
 
 use std::sync::Arc;
 
+use braid_control::audit::Audited;
 use braid_control::pb::archival_server::Archival;
 use braid_control::pb::destination_hold_request::Change;
 use braid_control::pb::{
     DestinationHoldRequest, DestinationHoldResponse, FollowedRequest, FollowedResponse, KeepHistoryRequest,
     KeepHistoryResponse, ReadOthersRequest, ReadVersionsRequest, ReadVersionsResponse, RestorePart, RestoredLease,
 };
+use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
-use braid_proto::pb::VersionsResponse;
+use braid_proto::pb::{KeyVersion, VersionsResponse};
 use braid_store_client::read_revision;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
@@ -22,6 +24,7 @@ use tonic::{Request, Response, Status};
 
 use super::{PAGES_READY, PageSink, history_hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users};
 use crate::audit::{self, Pollers};
+use crate::auth::RightsAge;
 use crate::backup::settings;
 use crate::context::ProxyContext;
 use crate::control_calls::ControlCalls as _;
@@ -39,6 +42,13 @@ pub struct ArchivalService {
 impl ArchivalService {
     pub fn new(context: Arc<ProxyContext>) -> Self {
         Self { context, pollers: Pollers::default() }
+    }
+
+    /// Fails unless the caller is root, or a monitor whose request `is_for_sizes`.
+    async fn authorize(&self, request: &Request<impl Audited + Sync>, is_for_sizes: bool) -> Result<(), Status> {
+        audit::request(request.get_ref());
+        let caller = self.context.caller(request, RightsAge::Newest, self.context.timeouts(request.metadata())).await?;
+        if is_for_sizes && caller.is_monitor() { Ok(()) } else { caller.require_root() }
     }
 
     async fn ask_placement(&self, request: DestinationHoldRequest) -> Result<DestinationHoldResponse, Status> {
@@ -59,7 +69,7 @@ impl Archival for ArchivalService {
         &self,
         request: Request<KeepHistoryRequest>,
     ) -> Result<Response<Self::KeepHistoryStream>, Status> {
-        self.context.require_root(&request).await?;
+        self.authorize(&request, *request.get_ref() == KeepHistoryRequest::default()).await?;
         let KeepHistoryRequest { revision, all_cuts } = request.into_inner();
         must_be_whole(&self.context).await?;
         let context = Arc::clone(&self.context);
@@ -94,10 +104,15 @@ impl Archival for ArchivalService {
         &self,
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
-        self.context.require_root(&request).await?;
-        let ReadVersionsRequest { revision, start, end, block_compacted, .. } = request.into_inner();
+        self.authorize(&request, request.get_ref().sizes_only).await?;
+        let ReadVersionsRequest { mut revision, start, end, mut block_compacted, sizes_only, .. } =
+            request.into_inner();
         must_be_whole(&self.context).await?;
-        if start.is_empty() {
+        if sizes_only {
+            // A block has values. And stores take the revision for a bound, which only root is trusted with.
+            block_compacted = None;
+            revision = revision.min(read_revision::take(&self.context.sequencer, timeouts()).await?.revision);
+        } else if start.is_empty() {
             self.context.heartbeater.begin_backup(revision);
         }
         let end = if end.is_empty() { Bytes::from_static(&[0]) } else { end };
@@ -109,8 +124,10 @@ impl Archival for ArchivalService {
             let taken = responses.clone();
             // Ends when the receiver is dropped.
             let passing = async move {
-                while let Some(VersionsResponse { versions, block, .. }) = read.recv().await {
-                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None, block })).await.is_err() {
+                while let Some(VersionsResponse { mut versions, block, .. }) = read.recv().await {
+                    let value_bytes = versions.iter_mut().filter(|_| sizes_only).map(remove_value).collect();
+                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None, block, value_bytes })).await.is_err()
+                    {
                         return;
                     }
                 }
@@ -123,8 +140,7 @@ impl Archival for ArchivalService {
             let (floor, ()) = tokio::join!(reading, passing);
             let floor =
                 floor.and_then(|floor| if floor > revision { Err(overtaken(revision, floor)) } else { Ok(floor) });
-            let last =
-                floor.map(|floor| ReadVersionsResponse { versions: Vec::new(), floor: Some(floor), block: None });
+            let last = floor.map(|floor| ReadVersionsResponse { floor: Some(floor), ..Default::default() });
             _ = responses.send(last).await;
         });
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
@@ -180,6 +196,13 @@ impl Archival for ArchivalService {
         let DestinationHoldResponse { history_id, marks, .. } = self.ask_placement(request).await?;
         Ok(Response::new(DestinationHoldResponse { history_id, marks, ..DestinationHoldResponse::default() }))
     }
+}
+
+/// Leaves only the key and the revisions of `version`. Returns the length of its value.
+fn remove_value(version: &mut KeyVersion) -> u64 {
+    let KeyValue { key, mod_revision, value, .. } = version.kv.take().unwrap_or_default();
+    version.kv = Some(KeyValue { key, mod_revision, ..KeyValue::default() });
+    value.len() as u64
 }
 
 fn check_destination_name(name: &str) -> Result<(), Status> {

@@ -9,7 +9,7 @@ use braid_proto::error;
 use tonic::{Request, Response, Status};
 
 use crate::audit;
-use crate::auth::{RightsAge, UserCredentials};
+use crate::auth::{Caller, RightsAge, UserCredentials};
 use crate::context::ProxyContext;
 use crate::control_calls::ControlCalls as _;
 use redact::Redact as _;
@@ -37,6 +37,15 @@ impl AdminForwarder {
     }
 }
 
+/// Fails unless `caller` may make a call whose answer is [redacted](redact). A call that is not listed here is only for administrators.
+fn authorize(caller: &Caller, method: &str) -> Result<(), Status> {
+    match method {
+        "quota_list" => Ok(()),
+        "health" | "load" if caller.is_monitor() => Ok(()),
+        _ => caller.require_admin(),
+    }
+}
+
 /// Hands on a call, if its caller may make it.
 macro_rules! hand_on {
     // Rights are placement's to say, and so nobody would be told why it has no leader. Then those count that are known here, and
@@ -46,13 +55,13 @@ macro_rules! hand_on {
         let timeouts = context.timeouts($request.metadata());
         let credentials = UserCredentials::of(&$request);
         let mut caller = context.caller(&$request, RightsAge::Any, timeouts).await?;
-        caller.require_admin()?;
+        authorize(&caller, stringify!($method))?;
         let mut answer =
             $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         let is_led = answer.header.as_ref().is_some_and(|header| header.leader != 0);
         if (is_led || answer.members.iter().any(|member| member.leads)) && context.auth.try_catch_up(timeouts).await {
             caller = context.auth.caller(&credentials, RightsAge::Any, timeouts).await?;
-            caller.require_admin()?;
+            authorize(&caller, stringify!($method))?;
         }
         answer.redact(&caller);
         Ok(Response::new(answer))
@@ -61,7 +70,7 @@ macro_rules! hand_on {
         let timeouts = $self.context.timeouts($request.metadata());
         let caller = $self.context.caller(&$request, RightsAge::Newest, timeouts).await;
         let caller = caller.map_err(|status| $self.explain(status))?;
-        caller.require_admin()?;
+        authorize(&caller, stringify!($method))?;
         let mut answer =
             $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(admin_error)?;
         answer.redact(&caller);

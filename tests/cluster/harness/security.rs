@@ -9,14 +9,14 @@
 //! A test of a procedure starts with `TestCluster::secure()` or `EtcdProcess::secure()`. Each of them is a site with its own CAs.
 
 use std::io;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::Arc;
 
 use braid_loadtest::client::EndpointAddress;
 use braid_loadtest::cluster::ProcessRole;
 
 use super::certificates::{CertificateDir, HOST};
-use super::{clients, free_url, http_get, texts};
+use super::{braid, clients, free_url, http_get, texts};
 use crate::api::etcdctl::Etcdctl;
 
 /// The flag with which etcdctl and braid's commands log in as root.
@@ -42,6 +42,16 @@ impl Security {
             dir.sign(name, DAYS);
         }
         Self { authorities: Some(Authorities { clients, peers }) }
+    }
+
+    /// The CA of the client ports.
+    pub fn clients(&self) -> &CertificateDir {
+        &self.authorities.as_ref().expect("a site with TLS").clients
+    }
+
+    /// A client with the certificate `name` of that CA.
+    pub fn client(&self, name: &'static str) -> Credentials {
+        self.caller(|authorities| &authorities.clients, name)
     }
 
     /// A loopback URL with a free port, and with this site's scheme.
@@ -158,6 +168,11 @@ impl Credentials {
             Some((dir, name)) => EndpointAddress::secure(url.to_owned(), dir.tls(name)),
             None => url.parse().expect("a URL of ours"),
         }
+    }
+
+    /// How `braid admin ARGS` at `url` ends for this caller.
+    pub fn run_admin(&self, url: &str, args: &[&str]) -> Output {
+        clients::output(braid().envs(self.env()).args(["admin", "--endpoints", url]).args(args), b"")
     }
 
     /// The status and the body of a GET.

@@ -1,8 +1,8 @@
-//! Removes from answers about the last hour what their caller may not see. The role `braid-admin` gives no access to keys, and only root
-//! may list users. The figures stay, so that they still add up.
+//! Removes from answers what their caller may not see. The names of all keys and users are for root and the role `braid-monitor`, not for
+//! the role `braid-admin`. The figures of the last hour stay, so that they still add up.
 
-use braid_control::admin::CURSOR_FINDINGS;
-use braid_control::pb::HealthResponse;
+use braid_control::admin::{CLIENT_CERTIFICATE_FINDING, CURSOR_FINDINGS};
+use braid_control::pb::{HealthResponse, QuotaListResponse};
 use braid_proto::key::prefix_end;
 use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{
@@ -24,6 +24,17 @@ pub trait Redact {
 impl Redact for EventsResponse {}
 impl Redact for VitalsResponse {}
 
+impl Redact for QuotaListResponse {
+    fn redact(&mut self, caller: &Caller) {
+        if !caller.is_monitor() && !caller.is_admin() {
+            // A tenant gets only the fields that are named here, so none that is added later shows other tenants.
+            let Self { header, mut quotas, has_auto_compaction, .. } = std::mem::take(self);
+            quotas.retain(|quota| caller.may_read(&quota.prefix, &prefix_end(&quota.prefix)));
+            *self = Self { header, quotas, has_auto_compaction, ..Self::default() };
+        }
+    }
+}
+
 impl Redact for CallsResponse {
     fn redact(&mut self, caller: &Caller) {
         for suspect in &mut self.suspects {
@@ -43,10 +54,12 @@ impl Redact for HealthResponse {
         if let Some(failure) = &mut self.failure {
             hide_names(caller, failure);
         }
-        // Whoever may set the prefix of the cursors could otherwise read leased keys under any prefix.
-        for notice in self.notices.iter_mut().filter(|notice| CURSOR_FINDINGS.contains(&notice.kind.as_str())) {
-            if !caller.is_root() {
+        for notice in &mut self.notices {
+            // Whoever may set the prefix of the cursors could otherwise read leased keys under any prefix.
+            if CURSOR_FINDINGS.contains(&notice.kind.as_str()) && !caller.is_root() {
                 notice.text = format!("a notice about history cursors ({}) needs the role root", notice.kind);
+            } else if notice.kind == CLIENT_CERTIFICATE_FINDING && !caller.is_monitor() {
+                notice.text = "a client's certificate needs renewal; the role braid-monitor or root sees which".into();
             }
         }
     }
@@ -77,7 +90,7 @@ impl Redact for LoadResponse {
             hide_unless(may_see_user(caller, &user.name), user);
         }
         for prefix in sources.prefixes.iter_mut().chain(&mut sources.client_prefixes) {
-            hide_unless(caller.may_read(&prefix.name, &prefix_end(&prefix.name)), prefix);
+            hide_unless(caller.is_monitor() || caller.may_read(&prefix.name, &prefix_end(&prefix.name)), prefix);
         }
         for range in sources.keys.iter_mut().chain(&mut sources.watches) {
             hide_unless(may_see_range(caller, &range.name, &range.range_end), range);
@@ -112,9 +125,9 @@ fn hide_range(caller: &Caller, key: &mut Bytes, range_end: &mut Bytes) -> bool {
 
 fn may_see_range(caller: &Caller, key: &[u8], range_end: &[u8]) -> bool {
     let covers_rest = |bound: &[u8]| bound.len() < CUT_BYTES || caller.may_read(bound, &prefix_end(bound));
-    caller.may_read(key, range_end) && covers_rest(key) && covers_rest(range_end)
+    caller.is_monitor() || caller.may_read(key, range_end) && covers_rest(key) && covers_rest(range_end)
 }
 
 fn may_see_user(caller: &Caller, user: &[u8]) -> bool {
-    user.is_empty() || caller.name().is_some_and(|name| name.as_bytes() == user) || caller.is_root()
+    user.is_empty() || caller.name().is_some_and(|name| name.as_bytes() == user) || caller.is_monitor()
 }

@@ -62,7 +62,7 @@ pub struct AdminConnectArgs {
     #[arg(long, value_name = "SECONDS", global = true, value_parser = seconds::<3600>)]
     pub command_timeout: Option<u64>,
 
-    /// User with the role braid-admin or root, if authentication is enabled; may be NAME:PASSWORD
+    /// User with the role braid-admin or root, if authentication is enabled (braid-monitor suffices for health, load and usage --bytes); may be NAME:PASSWORD
     #[arg(long, value_name = "NAME", global = true)]
     pub user: Option<String>,
 

@@ -25,7 +25,9 @@ pub mod vitals;
 const TIME_ROWS_MAX: usize = 12;
 
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: RecentCommand) -> Result<()> {
-    let stores = store::list::run(connection).await?;
+    // The role braid-monitor may see the load, but not the stores.
+    let needs_stores = !matches!(command, RecentCommand::Load { .. });
+    let stores = if needs_stores { store::list::run(connection).await? } else { Default::default() };
     let id_of =
         |store: Option<StoreSelector>| store.map_or(Ok(0), |store| stores.resolve(&store).map(|store| store.id));
     match command {

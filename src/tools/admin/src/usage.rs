@@ -4,7 +4,7 @@
 //! prefix from their stored counts, and continue behind that prefix. Pages grow while there is little to skip, as in a flat directory.
 //! The pages are not of one revision, so no compaction can fail them.
 //!
-//! `--bytes` reads all versions at one revision instead, as a backup does.
+//! `--bytes` reads all versions at one revision instead, as a backup does, but gets only the lengths of their values.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -73,7 +73,7 @@ struct UsageSizes {
 pub async fn run(connect_args: &AdminConnectArgs, args: &UsageArgs) -> Result<UsageReport> {
     let prefix = args.prefix.as_ref().map(|key| key.0.clone()).unwrap_or_default();
     let rights = match (args.bytes, prefix.is_empty()) {
-        (true, _) => "the role root".to_owned(),
+        (true, _) => "the role root or braid-monitor".to_owned(),
         (false, true) => "read permission on all keys, or on a PREFIX that you specify".to_owned(),
         (false, false) => format!("read permission on the prefix {}", escape(&prefix)),
     };
@@ -153,8 +153,11 @@ where
 async fn measure(tally: &mut UsageCounter, client: &CommandClient, connect_args: &AdminConnectArgs) -> Result<()> {
     let (start, end) = tally.range();
     // Finds an endpoint that responds. The streams have no deadline.
-    range(client, connect_args, RangeRequest { key: start.clone(), count_only: true, ..RangeRequest::default() })
-        .await?;
+    call_any_endpoint(client, connect_args, |session| async move {
+        let request = session.request(KeepHistoryRequest::default());
+        ArchivalClient::new(session.channel.clone()).keep_history(request).await.map(drop)
+    })
+    .await?;
     let explain = |status: Status| client.explain(client.url(), &status);
     let session = client.session().await.map_err(explain)?;
     let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -162,15 +165,22 @@ async fn measure(tally: &mut UsageCounter, client: &CommandClient, connect_args:
     let mut hold =
         archival.keep_history(session.request(KeepHistoryRequest::default())).await.map_err(explain)?.into_inner();
     let held = hold.message().await.map_err(explain)?.context("the server closed the stream; try again")?;
-    // `Gate::Since0_8`: only a server of 0.7.0 reads `ordered`.
-    let request = ReadVersionsRequest { revision: held.revision, start, end, ordered: true, block_compacted: None };
+    // `Gate::Since0_8`: only a server of 0.7.0 reads `ordered`, and sends values instead of `value_bytes`.
+    let request = ReadVersionsRequest {
+        revision: held.revision,
+        start,
+        end,
+        ordered: true,
+        sizes_only: true,
+        block_compacted: None,
+    };
     let mut pages = archival.read_versions(session.request(request)).await.map_err(explain)?.into_inner();
     let (bar, mut floor) = (progress::bytes("reading keys", None), None);
     tally.total.sizes = Some(UsageSizes::default());
     while let Some(page) = pages.message().await.map_err(explain)? {
         floor = floor.max(page.floor);
-        for version in &page.versions {
-            tally.add_version(version, held.compacted);
+        for (at, version) in page.versions.iter().enumerate() {
+            tally.add_version(version, page.value_bytes.get(at).copied(), held.compacted);
         }
         bar.set_position(tally.total.bytes());
     }
@@ -219,14 +229,14 @@ impl UsageCounter {
         }
     }
 
-    fn add_version(&mut self, version: &KeyVersion, compacted: i64) {
+    fn add_version(&mut self, version: &KeyVersion, value_bytes: Option<u64>, compacted: i64) {
         let Some(kv) = &version.kv else { return };
         let ended = if version.deleted { kv.mod_revision } else { version.until };
         // Stores drop compacted history in the background.
         if ended != 0 && ended <= compacted {
             return;
         }
-        let bytes = (kv.key.len() + kv.value.len()) as u64;
+        let bytes = kv.key.len() as u64 + value_bytes.unwrap_or(kv.value.len() as u64);
         self.add(&kv.key, |usage| {
             let sizes = usage.sizes.get_or_insert_default();
             if ended == 0 {

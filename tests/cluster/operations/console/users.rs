@@ -30,11 +30,14 @@ fn each_user_has_its_own_figures_leases_and_rights() {
     for key in ["/svc/web", "/private/key"] {
         etcdctl(&cluster, &["put", key, "old", "--lease", &lease]);
     }
-    for role in ["svc", "braid-admin"] {
+    for role in ["svc", "braid-admin", "braid-monitor"] {
         etcdctl(&cluster, &["role", "add", role]);
     }
     etcdctl(&cluster, &["role", "grant-permission", "--prefix", "svc", "readwrite", "/svc/"]);
-    for (user, role) in [("root", "root"), ("ops", "braid-admin")].into_iter().chain(USERS.map(|user| (user, "svc"))) {
+    for (user, role) in [("root", "root"), ("ops", "braid-admin"), ("mon", "braid-monitor")]
+        .into_iter()
+        .chain(USERS.map(|user| (user, "svc")))
+    {
         etcdctl(&cluster, &["user", "add", &format!("{user}:secret")]);
         etcdctl(&cluster, &["user", "grant-role", user, role]);
     }
@@ -44,6 +47,7 @@ fn each_user_has_its_own_figures_leases_and_rights() {
     cases!(
         a_clients_page_has_only_its_own_figures(&browser, &cluster),
         an_administrator_sees_no_keys_and_is_told_why(&browser, &cluster),
+        a_monitor_sees_health_and_load_with_names(&browser, &cluster),
         an_edit_keeps_a_lease_that_others_share(&browser, &cluster, &lease),
         a_change_of_rights_shows_at_once(&browser, &cluster),
     );
@@ -88,6 +92,16 @@ fn an_administrator_sees_no_keys_and_is_told_why(browser: &Browser, cluster: &Te
     browser.must_lack("/svc/");
     browser.tab("Leases");
     browser.reads("Only a user who may read the keys of all leases can list them.");
+    browser.must_lack("for administrators");
+}
+
+fn a_monitor_sees_health_and_load_with_names(browser: &Browser, cluster: &TestCluster) {
+    log_in(browser, cluster, "mon", "load?seconds=300");
+    browser.click("//section[h2='Clients']//a[starts-with(., 'bob at ')]");
+    browser.shows("//main[.//h1[starts-with(., 'Client')]]//section[h2='Prefixes']//a[.='/svc/']");
+    browser.must_lack("for administrators");
+    browser.tab("Health");
+    browser.shows("//section[h2='Placement members']");
     browser.must_lack("for administrators");
 }
 

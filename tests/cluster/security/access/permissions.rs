@@ -1,8 +1,10 @@
-//! Every call of the client port, made without a user and by a user without roles: rejected as its row in `braid_proxy::paths` says.
+//! Every call of the client port, made without a user, by a user without roles and by a monitor: rejected as its row in
+//! `braid_proxy::paths` says.
 
 use std::future::poll_fn;
 use std::pin::pin;
 
+use braid_control::pb::ReadVersionsRequest;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -38,10 +40,18 @@ async fn users_may_make_the_calls_that_the_table_says() {
     let channel = Endpoint::from_shared(url.clone()).expect("a URL").connect().await.expect("it listens");
     grant(&channel).await;
     etcdctl.lines(&["put", &format!("--lease={}", LEASE.0), KEY, "1"]);
-    for command in ["user add root:root", "user grant-role root root", "user add ann:ann", "auth enable"] {
+    for command in [
+        "user add root:root",
+        "user grant-role root root",
+        "user add ann:ann",
+        "user add mon:mon",
+        "role add braid-monitor",
+        "user grant-role mon braid-monitor",
+        "auth enable",
+    ] {
         etcdctl.lines(&command.split(' ').collect::<Vec<_>>());
     }
-    let token = token(&channel).await;
+    let (monitor, token) = (token(&channel, "mon").await, token(&channel, "ann").await);
     let mut count = 0;
     for call in calls() {
         let path = format!("/{call}");
@@ -58,6 +68,12 @@ async fn users_may_make_the_calls_that_the_table_says() {
             !matches!(row.right, RequiredAccess::Nothing | RequiredAccess::User),
             "{path} without roles: {ann}"
         );
+        let monitor = ask(&channel, &path, &message, Some(&monitor)).await;
+        assert_eq!(
+            monitor.contains("permission denied"),
+            is_refused && row.right != RequiredAccess::Monitor,
+            "{path} as a monitor: {monitor}"
+        );
     }
     assert!(count > 60, "only {count} calls");
 }
@@ -67,9 +83,9 @@ async fn grant(channel: &Channel) {
     LeaseClient::new(channel.clone()).lease_grant(grant).await.expect("granted");
 }
 
-async fn token(channel: &Channel) -> String {
-    let ann = AuthenticateRequest { name: "ann".to_owned(), password: "ann".to_owned() };
-    AuthClient::new(channel.clone()).authenticate(ann).await.expect("it is the password").into_inner().token
+async fn token(channel: &Channel, name: &str) -> String {
+    let login = AuthenticateRequest { name: name.to_owned(), password: name.to_owned() };
+    AuthClient::new(channel.clone()).authenticate(login).await.expect("it is the password").into_inner().token
 }
 
 /// A request of `method` that is about [`KEY`], or an empty one.
@@ -98,6 +114,7 @@ fn message(method: &str) -> Vec<u8> {
         "Proclaim" => ProclaimRequest { leader: leads(), value: Bytes::new() }.encode_to_vec(),
         "Leader" | "Observe" => LeaderRequest { name: key() }.encode_to_vec(),
         "Resign" => ResignRequest { leader: leads() }.encode_to_vec(),
+        "ReadVersions" => ReadVersionsRequest { sizes_only: true, ..Default::default() }.encode_to_vec(),
         _ => Vec::new(),
     }
 }

@@ -12,7 +12,7 @@ pub struct UsageArgs {
     /// Levels below PREFIX to list separately; each level ends with a slash, and 0 gives only the total
     #[arg(long, value_name = "LEVELS", default_value_t = 1)]
     pub depth: u8,
-    /// Also show the uncompressed size of keys and their history, and sort by it; reads all of them, and requires root
+    /// Also show the uncompressed size of keys and their history, and sort by it; reads all of them, and requires the role root or braid-monitor
     #[arg(long)]
     pub bytes: bool,
     /// Maximum number of prefixes to list [default: all]

@@ -85,6 +85,7 @@ impl PartCopier<'_> {
             // `Gate::Since0_8`.
             ordered: true,
             block_compacted: Some(self.compacted),
+            sizes_only: false,
         };
         let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pages = archival.read_versions(session.request(request)).await?.into_inner();

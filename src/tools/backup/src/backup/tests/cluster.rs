@@ -284,7 +284,9 @@ impl Archival for Cluster {
         let mut versions = versions(&self.held.lock(), revision, &start, &end);
         versions.reverse();
         versions.sort_by_key(|version| version.kv.as_ref().map(|kv| kv.key.clone()));
-        Ok(Response::new(stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0), block: None })]).boxed()))
+        Ok(Response::new(
+            stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0), ..Default::default() })]).boxed(),
+        ))
     }
 
     async fn read_others(&self, _: Request<ReadOthersRequest>) -> Result<Response<RestorePart>, Status> {
