@@ -24,8 +24,8 @@ use braid_common::peer_credential;
 use braid_proto::pb::{CertificateStatus, ClientBound, Guard};
 use braid_proto::{cert_expiry, limits_reached};
 use braid_tls::{
-    Acceptor, AllowedCertNames, Dialler, LoadError, LoadedCertFile, Protocol, ProtocolError, TlsCredentials, TlsFile,
-    TlsIdentity, TlsSettings,
+    Acceptor, AllowedCertNames, Callers, Dialler, LoadError, LoadedCertFile, Protocol, ProtocolError, TlsCredentials,
+    TlsFile, TlsIdentity, TlsSettings,
 };
 use braid_world::world;
 use tracing::{error, warn};
@@ -74,6 +74,8 @@ pub enum SecurityError {
 pub struct Security {
     clients: Option<Arc<TlsCredentials>>,
     peers: Option<Arc<TlsCredentials>>,
+    /// Those of the client ports. Metrics ports are left out, so that scrapes do not hide failing handshakes.
+    callers: Arc<Callers>,
     /// Whether the process has a cluster port.
     listens: bool,
     /// Whether processes without TLS are accepted too.
@@ -205,7 +207,7 @@ impl Security {
     }
 
     pub fn client_port(&self) -> Option<Acceptor> {
-        self.clients.clone().map(acceptor)
+        self.clients.clone().map(|clients| acceptor(clients).reporting_to(Arc::clone(&self.callers)))
     }
 
     pub fn peer_port(&self) -> Option<Acceptor> {
@@ -214,7 +216,7 @@ impl Security {
 
     /// Binds `--listen-metrics-urls`, with the client port's certificate if there is one.
     pub async fn metrics_ports(&self, process: &ProcessArgs) -> Result<BoundPorts, ListenError> {
-        let tls = self.client_port().or_else(|| self.peers.clone().map(acceptor));
+        let tls = self.all().next().cloned().map(acceptor);
         BoundPorts::bind("--listen-metrics-urls", &process.listen_metrics_urls, tls).await
     }
 
@@ -265,7 +267,7 @@ impl Security {
     }
 
     /// Reports in the metrics when the certificates expire. Reports in the process's health which of them is overdue, which announced host
-    /// they do not name, and which guards the process lacks or has inherited.
+    /// they do not name, and which guards the process lacks or has inherited. Reports in both on the clients' certificates.
     fn report_certificates(&self) {
         let loaded: Vec<LoadedCertFile> = self.all().flat_map(|credentials| credentials.loaded()).collect();
         for (file, valid) in loaded.iter().map(|loaded| (loaded.file.to_string(), loaded.first_to_end())) {
@@ -274,9 +276,15 @@ impl Security {
         }
         let now = i64::try_from(world::unix_ms() / 1_000).unwrap_or(i64::MAX);
         let first = loaded.iter().filter_map(|loaded| Some((loaded.overdue_end(now)?, loaded.file.to_string()))).min();
-        // The status also carries the unnamed host and the guards.
-        let has_status = !loaded.is_empty() || !self.ineffective.is_empty();
-        let first = first.or_else(|| has_status.then(|| (i64::MAX, String::new())));
+        let (ends, file) = first.unzip();
+        let callers = self.callers.report(now);
+        let (client_ends, client_name) = callers.first_overdue.map(|it| (it.ends, it.common_name.clone())).unzip();
+        if self.clients.is_some() {
+            metrics::gauge!("braid_client_certificate_expiry_timestamp_seconds").set(client_ends.unwrap_or(0) as f64);
+            for (result, count) in [("accepted", callers.accepted), ("failed", callers.failed)] {
+                metrics::counter!("braid_client_handshakes_total", "result" => result).absolute(count);
+            }
+        }
         let clients = self.client_urls.iter().map(|url| (&self.clients, url));
         let (unnamed_host, unnamed_in) = clients
             .chain(self.peer_url.get().map(|url| (&self.peers, url)))
@@ -287,12 +295,16 @@ impl Security {
             .unwrap_or_default();
         let mut guards = self.guards(false);
         guards.lists.retain(|guard| guard.is_inherited);
-        cert_expiry::set_first_to_expire(first.map(|(ends, file)| CertificateStatus {
-            file,
+        let has_status = !loaded.is_empty() || !self.ineffective.is_empty();
+        cert_expiry::set_status(has_status.then(|| CertificateStatus {
+            file: file.unwrap_or_default(),
             ends,
             unnamed_host,
             unnamed_in,
             guards: Some(guards),
+            client_ends,
+            client_name: client_name.unwrap_or_default(),
+            client_handshakes_fail: callers.is_failing,
         }));
     }
 }

@@ -318,7 +318,7 @@ impl Heartbeater {
             backup_revision: backup.map_or(0, |(revision, _)| revision),
             broken_invariants: invariant::count(),
             lacks_users_ms: self.lacks_users_for.get().and_then(|source| source()).map(|time| time.as_millis() as u64),
-            certificate: cert_expiry::first_to_expire(),
+            certificate: cert_expiry::status_at(self.placement.cluster_version()),
             held_back_region: held_back.map_or(0, |held_back| held_back.region.0),
             held_back_ms: held_back.map_or(0, |held_back| held_back.held.as_millis() as u64),
             bounds_reached: limits_reached::reached_lately().into_iter().map(Into::into).collect(),

@@ -174,8 +174,9 @@ impl HeartbeatWorker {
     /// Sends one heartbeat. Returns whether the next one must be full.
     async fn beat(&mut self, full: bool) -> bool {
         self.check_space();
-        let certificate = cert_expiry::first_to_expire();
-        if certificate.as_ref().is_some_and(|it| it.ends <= (world::unix_ms() / 1_000) as i64 + EXPIRY_MARGIN_SECONDS) {
+        let certificate = cert_expiry::status_at(self.placement.cluster_version());
+        let ends = certificate.as_ref().and_then(|it| it.ends);
+        if ends.is_some_and(|ends| ends <= (world::unix_ms() / 1_000) as i64 + EXPIRY_MARGIN_SECONDS) {
             self.context.cluster.keep_connected();
         }
         let leaderless = self.reports.leaderless(&self.regions, self.context.now());

@@ -190,6 +190,29 @@ tests:
     exp_samples:
     - {labels: '{alertname="BraidCertificateEndsSoon"}', value: 1}
     - {labels: '{alertname="BraidCertificateEndsToday"}', value: 1}
+# No client's certificate is in its last quarter. Then one is, which ends two weeks and an hour after the beginning. Then it is renewed.
+- interval: 1m
+  input_series:
+  - {series: 'braid_client_certificate_expiry_timestamp_seconds{job="braid",instance="n1"}', values: '0x20 1213200x60 0x20'}
+  - {series: 'braid_client_certificate_expiry_timestamp_seconds{job="braid",instance="n2"}', values: '0x102'}
+  promql_expr_test:
+  - {expr: *firing, eval_time: 20m}
+  - {expr: *firing, eval_time: 69m}
+  - expr: *firing
+    eval_time: 72m
+    exp_samples: [{labels: '{alertname="BraidClientCertificateEndsSoon"}', value: 1}]
+  - {expr: *firing, eval_time: 85m}
+# A few handshakes fail on a quiet server; then many, but only half of all; then nearly all.
+- interval: 1m
+  input_series:
+  - {series: 'braid_client_handshakes_total{job="braid",instance="n1",result="failed"}', values: '0+3x20 160+100x39'}
+  - {series: 'braid_client_handshakes_total{job="braid",instance="n1",result="accepted"}', values: '0x20 100+100x19 2005+5x19'}
+  promql_expr_test:
+  - {expr: *firing, eval_time: 20m}
+  - {expr: *firing, eval_time: 40m}
+  - expr: *firing
+    eval_time: 52m
+    exp_samples: [{labels: '{alertname="BraidHandshakesFail"}', value: 1}]
 # A backup falls behind.
 - interval: 1m
   input_series:

@@ -3,6 +3,7 @@
 mod access;
 mod audit;
 mod auth;
+mod client_certificates;
 mod inherited_guards;
 mod monitor;
 mod peer_credential;

@@ -15,7 +15,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::certificate::Certificate;
 use crate::handshake_limit::HandshakeLimit;
-use crate::{CommonName, Socket, TlsCredentials, error_text};
+use crate::{CallerCertificate, Callers, CommonName, Socket, TlsCredentials, error_text};
 
 /// Time limit for each step.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
@@ -40,6 +40,8 @@ pub struct Accepted {
     pub stream: ServerTlsStream,
     /// The name in the caller's certificate.
     pub common_name: Option<CommonName>,
+    /// Keeps the caller's certificate in the reports of [`Callers`].
+    _certificate: Option<Arc<CallerCertificate>>,
 }
 
 /// A caller at a port that accepts connections with and without TLS, while a cluster changes to TLS.
@@ -78,18 +80,24 @@ pub struct Acceptor {
     takes_plain: bool,
     /// Called when a caller has found no place.
     when_full: fn(),
+    callers: Option<Arc<Callers>>,
 }
 
 impl Acceptor {
     /// Shows the certificate that `credentials` has at the time of each handshake.
     pub fn new(credentials: Arc<TlsCredentials>) -> Self {
         let limit = Arc::new(HandshakeLimit::new(HANDSHAKES_MAX, HANDSHAKES_OF_ADDRESS_MAX));
-        Self { credentials, limit, takes_plain: false, when_full: || {} }
+        Self { credentials, limit, takes_plain: false, when_full: || {}, callers: None }
     }
 
     /// Calls `tell` each time that a caller is rejected because there are too many handshakes.
     pub fn when_full(self, tell: fn()) -> Self {
         Self { when_full: tell, ..self }
+    }
+
+    /// Records the handshakes and the callers' certificates in `callers`.
+    pub fn reporting_to(self, callers: Arc<Callers>) -> Self {
+        Self { callers: Some(callers), ..self }
     }
 
     /// If `too` is set, [`Self::accept_any`] also accepts callers without TLS.
@@ -162,12 +170,18 @@ impl Acceptor {
         self.credentials.refresh().await;
         let config = self.credentials.server().ok_or_else(|| AcceptError::Rejected("no certificate".to_owned()))?;
         let accepted = TlsAcceptor::from(config).accept(stream).await;
+        if let Some(callers) = &self.callers
+            && accepted.as_ref().err().is_none_or(error_text::is_about_certificate)
+        {
+            callers.count(accepted.is_err());
+        }
         let stream = accepted.map_err(|error| match error_text::of_caller(&error) {
             Some(why) => AcceptError::Rejected(why),
             None => AcceptError::Gone,
         })?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| Certificate::read(chain.first()?));
-        let common_name = shown.and_then(|certificate| certificate.common_name).map(|name| CommonName(name.into()));
-        Ok(Accepted { stream, common_name })
+        let common_name = shown.as_ref().and_then(|it| it.common_name.as_deref()).map(|name| CommonName(name.into()));
+        let tracked = self.callers.as_ref().zip(shown).map(|(callers, shown)| callers.track(shown));
+        Ok(Accepted { stream, common_name, _certificate: tracked })
     }
 }

@@ -1,6 +1,7 @@
 //! Reads certificates, for people and for rules about names.
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use x509_cert::der::asn1::AnyRef;
@@ -54,6 +55,11 @@ impl Certificate {
         };
         self.hosts.iter().any(fits)
     }
+}
+
+/// Whether at most a quarter of a certificate's lifetime is left. Tools that issue certificates for days or hours renew them before that.
+pub fn is_overdue(validity: &Range<i64>, now: i64) -> bool {
+    validity.end - now <= (validity.end - validity.start) / 4
 }
 
 /// Parses a certificate that anybody may have sent; `None`: it is not one, or exceeds [`ATTRIBUTES_MAX`].

@@ -31,6 +31,24 @@ pub fn speaks_no_tls(error: &io::Error) -> bool {
     matches!(tls(error), Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)))
 }
 
+/// Whether a handshake has failed because one side has rejected a certificate that the other has shown.
+pub(crate) fn is_about_certificate(error: &io::Error) -> bool {
+    use AlertDescription as Alert;
+    match tls(error) {
+        Some(Error::AlertReceived(alert)) => matches!(
+            alert,
+            Alert::BadCertificate
+                | Alert::UnsupportedCertificate
+                | Alert::CertificateRevoked
+                | Alert::CertificateExpired
+                | Alert::CertificateUnknown
+                | Alert::UnknownCA
+                | Alert::DecryptError
+        ),
+        other => matches!(other, Some(Error::InvalidCertificate(_))),
+    }
+}
+
 /// Why a port has rejected a caller, if TLS is the reason.
 pub fn of_caller(error: &io::Error) -> Option<String> {
     Some(match tls(error)? {

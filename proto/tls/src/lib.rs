@@ -18,6 +18,7 @@ use std::sync::{Arc, LazyLock};
 use rustls::crypto::CryptoProvider;
 
 mod accept;
+mod callers;
 mod certificate;
 mod dial;
 pub mod error_text;
@@ -35,6 +36,7 @@ mod socket;
 mod verify;
 
 pub use accept::{Accepted, Acceptor, MaybeTlsAccepted, ServerTlsStream};
+pub use callers::{CallerCertificate, Callers, CallersReport};
 pub use certificate::{Certificate, date};
 pub use dial::{Dialler, OutgoingStream};
 pub use issue::{CertAndKey, CertificateAuthority, IssueError};

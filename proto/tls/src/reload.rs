@@ -21,7 +21,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 use thiserror::Error;
 
-use crate::certificate::{Certificate, now};
+use crate::certificate::{Certificate, is_overdue, now};
 use crate::issue::{IssueError, self_signed};
 use crate::pem::{self, PemError};
 use crate::rustls_config::{RustlsConfigs, build};
@@ -30,7 +30,7 @@ use crate::settings::{CertAccessLists, TlsFile, TlsIdentity, TlsSettings};
 /// A certificate that braid has made itself is replaced this long before it expires: a day before `braid admin health` would warn.
 const RENEWED_BEFORE_SECONDS: i64 = 31 * 86_400;
 /// How long a rejected handshake is reported. gRPC clients wait up to two minutes before they try again.
-const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(180);
+pub const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(180);
 /// How long a handshake waits for the check of the files. Their disk may hang.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum size of a file. Thousands of certificates fit.
@@ -93,12 +93,9 @@ impl LoadedCertFile {
         self.validities.iter().min_by_key(|validity| validity.end).cloned().unwrap_or(0..i64::MAX)
     }
 
-    /// The first expiry among the certificates that have at most a quarter of their lifetime left. Tools that issue certificates for days
-    /// or hours renew them before that.
+    /// The first expiry among the certificates that have at most a quarter of their lifetime left.
     pub fn overdue_end(&self, now: i64) -> Option<i64> {
-        let overdue =
-            self.validities.iter().filter(|validity| validity.end - now <= (validity.end - validity.start) / 4);
-        overdue.map(|validity| validity.end).min()
+        self.validities.iter().filter(|validity| is_overdue(validity, now)).map(|validity| validity.end).min()
     }
 }
 

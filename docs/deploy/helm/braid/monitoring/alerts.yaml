@@ -100,6 +100,20 @@ groups:
     annotations:
       summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires within a day, or has expired"
       runbook_url: docs/operations/alerts.md#braidcertificateendstoday
+  - alert: BraidClientCertificateEndsSoon
+    expr: "min by (job) (braid_client_certificate_expiry_timestamp_seconds{job=~\".*braid.*\"} > 0) - time() < 14 * 86400"
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "The certificate of a client of {{ $labels.job }} expires in {{ $value | humanizeDuration }}; braid admin health names it"
+      runbook_url: docs/operations/alerts.md#braidclientcertificateendssoon
+  - alert: BraidHandshakesFail
+    expr: "increase(braid_client_handshakes_total{job=~\".*braid.*\",result=\"failed\"}[5m]) >= 18 >= ignoring (result) 9 * increase(braid_client_handshakes_total{job=~\".*braid.*\",result=\"accepted\"}[5m])"
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "Nearly all TLS handshakes of clients fail at {{ $labels.instance }}, because of a certificate"
+      runbook_url: docs/operations/alerts.md#braidhandshakesfail
   - alert: BraidBackupBehind
     expr: "braid_backup_behind_seconds{job=~\".*braid.*\"} > 300"
     for: 5m

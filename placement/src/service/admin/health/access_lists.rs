@@ -24,7 +24,7 @@ pub type GuardsByAddress = BTreeMap<String, Guards>;
 
 /// Asks the members, if this member leads a cluster with TLS.
 pub async fn fetch(context: &PlacementContext, members: &[MemberState]) -> GuardsByAddress {
-    if context.header().1.is_none() || cert_expiry::first_to_expire().is_none() {
+    if context.header().1.is_none() || cert_expiry::status().is_none() {
         return GuardsByAddress::new();
     }
     let answering = members.iter().filter(|member| member.silent.is_empty());

@@ -143,6 +143,9 @@ kinds! {
     /// A certificate expires within 30 days, and within a quarter of its lifetime: [replace
     /// it](../operations/security.md#certificate-rotation).
     CertificateExpiry = "certificate_expiry",
+    /// Notice: the certificate of a connected client expires within 30 days, and within a quarter of its lifetime. Names the
+    /// [first to expire](../operations/security.md#clients-certificates).
+    ClientCertificateExpiry = "client_certificate_expiry",
     /// A certificate does not match the advertised host: [replace it](../operations/security.md#certificate-rotation).
     CertificateName = "certificate_name",
     /// A certificate, key, CA or CRL file is unusable, so its previous contents apply and a restart would fail: [replace
@@ -159,6 +162,9 @@ kinds! {
     CertificateListSaved = "certificate_list_saved",
     /// Notice: a TLS handshake was rejected within three minutes. Shows the last caller and [reason](errors.md#tls-and-the-peer-credential).
     HandshakeRefused = "handshake_refused",
+    /// Notice: at a client port, 18 of the last 20 TLS handshakes failed within three minutes, because either side
+    /// [rejected a certificate](../operations/security.md#clients-certificates). `handshake_refused` has the reason.
+    HandshakesFail = "handshakes_fail",
     /// A process has `--peer-tls-optional`: [finish the switch to TLS](../operations/security.md#enable-tls-on-a-running-cluster).
     TlsOptional = "tls_optional",
     /// A restore, a promotion or a [migration](../operations/migration.md) is in progress. If it was interrupted, run the same `braid

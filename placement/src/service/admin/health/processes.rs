@@ -22,7 +22,7 @@ pub struct ReportingProcess {
     pub who: String,
     /// How many broken invariants it has found.
     broken: u64,
-    /// Of its certificates, the one that expires first.
+    /// The state of its certificates.
     pub certificate: Option<CertificateStatus>,
 }
 
@@ -54,7 +54,7 @@ pub fn all(cluster_view: &ClusterView<'_>) -> Vec<ReportingProcess> {
         processes.push(ReportingProcess {
             who: format!("placement member {}", member.name),
             broken: invariant::count(),
-            certificate: cert_expiry::first_to_expire(),
+            certificate: cert_expiry::status(),
         });
     }
     processes
