@@ -1,5 +1,6 @@
-//! The manual's tour, example programs and page on standbys, run unchanged.
+//! The manual's tour, example programs, onboarding of tenants and page on standbys, run unchanged.
 
 mod examples;
+mod onboarding;
 mod standby;
 mod tour;
