@@ -27,12 +27,13 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::context::PlacementContext;
-use crate::event_log::event;
+use crate::context::event_log::event;
 use crate::state::PlacementApplyResult;
-use crate::state_machine::ProposeError;
+use crate::state::state_machine::ProposeError;
 
 mod auto;
 pub mod cursor_scan;
+pub mod findings;
 pub use auto::AutoCompaction;
 use auto::AutoCompactor;
 

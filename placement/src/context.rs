@@ -24,26 +24,34 @@ use thiserror::Error;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::auth_versions::{AuthFollowers, AuthNotifiers};
-use crate::bootstrap::BootstrapPlan;
-use crate::dispatch::{DispatchConfig, OperatorDispatcher};
-use crate::event_log::{ClusterEventLog, event};
-use crate::heatmap::HeatmapHistory;
-use crate::history_cursors::CursorReport;
-use crate::last_hour::LastHour;
-use crate::liveness::LivenessTracker;
-use crate::local_sequencer::LocalSequencer;
-use crate::membership::member_client::{MemberRpc, MemberStatusResult};
-use crate::membership::member_dir::MemberDir;
-use crate::membership::member_list::{self, MemberConfig};
+use crate::context::event_log::{ClusterEventLog, event};
+use crate::context::member_client::{MemberRpc, MemberStatusResult};
+use crate::context::member_dir::MemberDir;
+use crate::context::member_list::MemberConfig;
+use crate::context::store_admin::StoreOrders;
+use crate::diagnostics::last_hour::LastHour;
 use crate::quotas::QuotaTracker;
-use crate::release_reports::{HeartbeatReports, MemberReports};
-use crate::room;
+use crate::regions::bootstrap::BootstrapPlan;
+use crate::regions::dispatch::{DispatchConfig, OperatorDispatcher};
+use crate::regions::heatmap::HeatmapHistory;
+use crate::sequencer::local::LocalSequencer;
+use crate::state::state_machine::{PlacementReplica, PlacementRole, ProposeError, REGION};
 use crate::state::{PlacementApplyResult, PlacementState, StoreRecord};
-use crate::state_machine::{PlacementReplica, PlacementRole, ProposeError, REGION};
-use crate::store_admin::StoreOrders;
-use crate::store_overview::{StoreOverview, VersionedAddresses};
-use crate::unsafe_recovery::inventory::InventoryCollector;
+use crate::stores::history_cursors::CursorReport;
+use crate::stores::inventory::InventoryCollector;
+use crate::stores::liveness::LivenessTracker;
+use crate::stores::overview::{StoreOverview, VersionedAddresses};
+use crate::stores::release_reports::{HeartbeatReports, MemberReports};
+use crate::stores::room;
+use crate::users::auth_versions::{AuthFollowers, AuthNotifiers};
+
+pub mod event_log;
+pub mod findings;
+pub mod member_client;
+pub mod member_dir;
+pub mod member_list;
+pub mod planning_thread;
+pub mod store_admin;
 
 /// How long a change waits for the previous one.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -57,6 +65,17 @@ pub enum CommitError {
     /// The state machine rejected it, or the previous change takes too long.
     #[error("{0}")]
     Refused(String),
+}
+
+/// Why something was not done, for the administrator.
+pub type AdminFailure = String;
+
+/// What an administrator is told if a change was not committed.
+pub fn not_committed(error: CommitError) -> AdminFailure {
+    match error {
+        CommitError::Refused(why) => why,
+        CommitError::Propose(error) => format!("{error}; check the current state, and try again"),
+    }
 }
 
 /// What a leader has learned in its term. It is not replicated, because stores and proxies report everything again to the next leader.
@@ -491,7 +510,7 @@ impl PlacementContext {
     }
 
     /// What the leader of `term` has learned. Everything from earlier terms is forgotten. Only for work on the thread of
-    /// [`crate::planning_thread`]: any other thread may have to wait for long.
+    /// [`crate::context::planning_thread`]: any other thread may have to wait for long.
     pub fn leader_cache(&self, term: Term) -> MutexGuard<'_, LeaderCache> {
         let mut leader_cache = self.leader_cache.lock();
         if leader_cache.term < term {

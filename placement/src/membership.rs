@@ -41,25 +41,29 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::context::PlacementContext;
-use crate::state_machine::random_run_id;
+use crate::context::member_client::MemberStatusResult;
+use crate::context::member_list::MemberConfig;
+use crate::state::state_machine::random_run_id;
 
+pub mod alarm_findings;
 pub mod change;
 mod dir_trust;
+pub mod error;
 pub mod force_new_cluster;
 pub mod growth;
 mod inbound_filter;
 pub mod join;
 pub mod leave;
 mod lost_changes;
-pub mod member_client;
-pub mod member_dir;
-pub mod member_list;
+pub mod members;
+pub mod proxies;
+pub mod readiness;
 pub mod replica_surge;
+pub mod service;
 pub mod stale_member;
+pub mod tolerance;
 
 pub use inbound_filter::InboundFilter;
-use member_client::MemberStatusResult;
-use member_list::MemberConfig;
 
 /// Pause between two rounds of questions to the other members.
 const PAUSE: Duration = Duration::from_millis(50);

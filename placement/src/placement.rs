@@ -34,28 +34,30 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
-use crate::bootstrap::BootstrapPlan;
-use crate::check_schedule::CheckSchedule;
 use crate::compaction::{self, AutoCompaction};
 use crate::context::PlacementContext;
-use crate::dispatch::{self, DispatchConfig};
-use crate::error::PlacementError;
-use crate::event_recorder::{observe, replicate};
-use crate::init_cluster;
-use crate::local_sequencer::LocalSequencer;
+use crate::context::member_client::{GrpcMemberRpc, MemberRpc};
+use crate::context::member_dir::MemberDir;
+use crate::context::member_list::{MEMBERS_MAX, MemberConfig};
+use crate::context::planning_thread::PlanningThread;
+use crate::context::store_admin::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
+use crate::diagnostics::event_recorder::{observe, replicate};
+use crate::membership::error::PlacementError;
 use crate::membership::force_new_cluster;
-use crate::membership::member_client::{GrpcMemberRpc, MemberRpc};
-use crate::membership::member_dir::MemberDir;
-use crate::membership::member_list::{MEMBERS_MAX, MemberConfig};
+use crate::membership::service::MembersService;
 use crate::membership::{self, InboundFilter, stale_member};
-use crate::planning_thread::PlanningThread;
-use crate::replica_check;
+use crate::regions::bootstrap::BootstrapPlan;
+use crate::regions::dispatch::{self, DispatchConfig};
+use crate::regions::init_cluster;
+use crate::regions::replica_check;
+use crate::regions::replica_check::schedule::CheckSchedule;
+use crate::sequencer::local::LocalSequencer;
+use crate::sequencer::service::SequencerService;
 use crate::service::admin::audit::AuditedAdmin;
-use crate::service::{AdminService, MembersService, PlacementService, RelayService, SequencerService};
-use crate::state_machine::{
+use crate::service::{AdminService, PlacementService, RelayService};
+use crate::state::state_machine::{
     MEMTABLE_BYTES, PlacementReplica, PlacementRole, PlacementStateMachine, REGION, random_run_id,
 };
-use crate::store_admin::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::{upgrade, users};
 
 #[cfg(test)]
@@ -617,7 +619,7 @@ async fn lead(context: &PlacementContext, term: Term) {
         membership::leave::run(context, term),
         membership::change::end_surges(context, term),
         membership::growth::run(context, term),
-        crate::service::admin::unsafe_recovery::run_unattended(context, term),
+        crate::unsafe_recovery::calls::run_unattended(context, term),
         upgrade::run(context, term),
         users::renew_keys(context, term)
     );

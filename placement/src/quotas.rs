@@ -24,6 +24,9 @@ use braid_proto::quota::key_range;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+pub mod calls;
+pub mod findings;
+pub mod quota_monitor;
 pub mod settings;
 #[cfg(test)]
 mod tests;

@@ -34,13 +34,15 @@ use braid_proto::pb::number_response::Refusal;
 use braid_proto::pb::{NumberRequest, NumberResponse};
 use braid_world::sabotage;
 
+pub mod local;
 mod response_cache;
+pub mod service;
 mod window;
 
 pub use response_cache::{AssignedBlock, LastResponse};
 use response_cache::{LastResponses, RequestNovelty};
 use window::WindowLength;
-pub use window::{WINDOW_MAX, WINDOW_MIN, WindowRecord};
+pub use window::{WINDOW_MIN, WindowRecord};
 
 #[cfg(test)]
 mod tests;

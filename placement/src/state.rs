@@ -36,12 +36,14 @@ use bytes::Bytes;
 
 use crate::sequencer::{LastResponse, RevisionMarks, WindowRecord};
 
+pub mod backup_state;
 mod credential;
 mod member_list;
 pub(crate) mod old_forms;
 mod proxies;
 mod recovery;
 pub mod rows;
+pub mod state_machine;
 mod stores;
 #[cfg(test)]
 mod tests;
@@ -178,7 +180,7 @@ impl PlacementState {
         &self.quotas
     }
 
-    /// The holds on history. Some may have expired (`crate::backup_state`).
+    /// The holds on history. Some may have expired (`crate::state::backup_state`).
     pub fn holds(&self) -> &[HistoryHold] {
         &self.holds
     }

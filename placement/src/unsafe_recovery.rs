@@ -20,8 +20,10 @@
 use braid_host::RECOVERY_JUMP;
 use braid_proto::id::Term;
 
+pub mod calls;
+pub mod damage_findings;
 pub mod decision;
-pub mod inventory;
+pub mod loss_findings;
 pub mod plan;
 #[cfg(test)]
 mod tests;

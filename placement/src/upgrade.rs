@@ -23,14 +23,15 @@ use braid_proto::pb::cluster_event::Kind;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::PlacementContext;
-use crate::dispatch::machines;
-use crate::event_log::event;
+use crate::context::event_log::event;
 use crate::membership::fetch_all_statuses;
+use crate::regions::dispatch::machines;
 use crate::state::{PlacementState, rising_if};
 use countdown::{Countdown, CountdownStep};
 use survey::Survey;
 
 pub mod countdown;
+pub mod findings;
 pub mod survey;
 
 /// How often processes are checked while a version is pending.

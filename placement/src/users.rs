@@ -24,15 +24,20 @@ use braid_world::{sabotage, world};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
-use crate::auth_versions::WAIT;
 use crate::context::PlacementContext;
-use crate::liveness::PROXY_DOWN;
-use crate::peer_credential;
+use crate::state::state_machine::ProposeError;
 use crate::state::{PlacementApplyResult, PlacementState};
-use crate::state_machine::ProposeError;
-use crate::token_key::random_key;
+use crate::stores::liveness::PROXY_DOWN;
+use crate::users::auth_versions::WAIT;
+use crate::users::token_key::random_key;
 
+pub mod access_lists;
+pub mod auth_versions;
+pub mod credentials;
+pub mod peer_credential;
+pub mod service;
 pub mod source_users;
+pub mod token_key;
 
 /// How long a proxy's request waits for a change. The proxy then sends the next one at once.
 const HOLD: Duration = Duration::from_secs(1);

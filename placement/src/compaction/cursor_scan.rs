@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use crate::context::{LeaderCache, PlacementContext};
-use crate::history_cursors::{CursorReport, Cursors};
+use crate::stores::history_cursors::{CursorReport, Cursors};
 
 /// Keys in the first page. A mistyped prefix may have the largest values, and this many of those fit into a response.
 const FIRST_PAGE_KEYS: i64 = 32;

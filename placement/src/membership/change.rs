@@ -21,13 +21,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
 use super::{growth, leave, replica_surge};
+use crate::context::event_log::admin_changes;
+use crate::context::member_list::{self, MEMBERS_MAX, MemberConfig};
 use crate::context::{CommitError, PlacementContext};
-use crate::event_log::admin_changes;
 use crate::membership::join;
-use crate::membership::member_list::{self, MEMBERS_MAX, MemberConfig};
-use crate::proxies;
-use crate::readiness::{self, ProcessRef};
-use crate::state_machine::ProposeError;
+use crate::membership::proxies;
+use crate::membership::readiness::{self, ProcessRef};
+use crate::state::state_machine::ProposeError;
 
 /// How long a change waits for placement's group.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::context::PlacementContext;
-use crate::membership::member_list::{MemberConfig, quorum};
+use crate::context::member_list::{MemberConfig, quorum};
 
 /// When a member has been running for this long, its old store, which was in the old directory, certainly counts as unresponsive.
 const OLD_STORE_SILENT: Duration = Duration::from_secs(10);

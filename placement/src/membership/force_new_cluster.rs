@@ -36,13 +36,13 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{change, lost_changes};
+use crate::context::event_log::event;
+use crate::context::member_list::MemberConfig;
 use crate::context::{CommitError, PlacementContext};
-use crate::error::PlacementError;
-use crate::event_log::event;
-use crate::membership::member_list::MemberConfig;
+use crate::membership::error::PlacementError;
+use crate::state::state_machine::REGION;
 use crate::state::{IDS_MAX, PlacementState};
-use crate::state_machine::REGION;
-use crate::token_key::random_key;
+use crate::users::token_key::random_key;
 
 /// Contains [`WANTED`] or [`DONE`].
 const FILE: &str = "FORCE-NEW-CLUSTER";

@@ -15,10 +15,13 @@ use braid_proto::id::Term;
 use braid_proto::pb::{ListedMember, MemberList};
 use tokio::time::sleep;
 
-use super::{change, member_list};
+use super::change;
+use crate::context::member_list;
 use crate::context::{LeaderCache, PlacementContext};
-use crate::room::Shortfall;
 use crate::state::PlacementState;
+use crate::stores::room::Shortfall;
+
+pub mod findings;
 
 /// The factor of a cluster with at least this many stores.
 pub const REPLICAS_OF_THREE: usize = 3;

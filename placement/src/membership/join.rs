@@ -15,12 +15,12 @@ use braid_proto::pb::{JoinRequest, JoinResponse, ListedMember, Peer, Region};
 use tokio::time::Instant;
 
 use crate::context::PlacementContext;
-use crate::membership::member_client::MemberStatusResult;
-use crate::membership::member_list::{self, MemberConfig};
+use crate::context::member_client::MemberStatusResult;
+use crate::context::member_list::{self, MemberConfig};
 use crate::membership::{change, dir_trust, force_new_cluster, lost_changes, replica_surge};
 use crate::state::PlacementState;
-use crate::state_machine::propose_change;
-use crate::store_overview::address;
+use crate::state::state_machine::propose_change;
+use crate::stores::overview::address;
 
 /// How long the leader works on one request. The member repeats it.
 const TIMEOUT: Duration = Duration::from_secs(5);

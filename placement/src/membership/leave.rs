@@ -20,12 +20,12 @@ use braid_proto::text::counted;
 use tokio::time::{Instant, timeout};
 
 use super::change::{self, MemberListChangeError};
+use crate::context::member_list;
 use crate::context::{CommitError, PlacementContext};
-use crate::dispatch::RemovalBlocker;
-use crate::membership::member_list;
-use crate::proxies;
+use crate::membership::proxies;
+use crate::regions::dispatch::RemovalBlocker;
 use crate::state::PlacementState;
-use crate::state_machine::propose_change;
+use crate::state::state_machine::propose_change;
 
 /// How often it is checked whether a member can leave.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

@@ -13,7 +13,7 @@ use crc32c::crc32c_append;
 use prost::Message as _;
 
 use crate::context::PlacementContext;
-use crate::event_log::event;
+use crate::context::event_log::event;
 use crate::quotas;
 use crate::state::PlacementState;
 

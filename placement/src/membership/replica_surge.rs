@@ -15,8 +15,8 @@ use braid_proto::pb::MemberList;
 use tokio::time::{Instant, timeout};
 
 use crate::context::PlacementContext;
-use crate::dispatch::OperatorDispatcher;
-use crate::membership::member_list;
+use crate::context::member_list;
+use crate::regions::dispatch::OperatorDispatcher;
 use crate::state::PlacementState;
 
 /// How often it is checked whether a surge should end.

@@ -19,10 +19,11 @@ use braid_world::backoff::Backoff;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::{InboundFilter, JOIN_PAUSE, ask_leader, is_removed, member_list, others};
+use super::{InboundFilter, JOIN_PAUSE, ask_leader, is_removed, others};
 use crate::context::PlacementContext;
+use crate::context::member_list;
 use crate::state::StoreRecord;
-use crate::state_machine::REGION;
+use crate::state::state_machine::REGION;
 
 /// Why the process ends.
 const LEFT_BEHIND: &str = "the placement group was recovered without this member, which cannot rejoin it: restart this process once the \

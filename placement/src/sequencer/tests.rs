@@ -2,6 +2,7 @@
 //!
 //! `Group` stands for placement's raft group: a replicated record, and terms.
 
+use super::window::WINDOW_MAX;
 use super::*;
 use braid_control::loss::SKIPPED;
 use braid_proto::id::Incarnation;

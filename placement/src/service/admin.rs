@@ -15,30 +15,20 @@ use braid_proto::pb::*;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
-use super::insight;
-use crate::context::{CommitError, PlacementContext};
-use crate::upgrade;
+use crate::context::PlacementContext;
+use crate::diagnostics::{health, insight};
+use crate::membership::{members, tolerance};
+use crate::regions::{calls as regions, schedulers};
+use crate::{quotas, unsafe_recovery, upgrade};
 
 pub mod audit;
 mod balance;
 mod dry_run;
-pub mod health;
-mod members;
 mod planned_copies;
-mod quotas;
-mod regions;
-mod schedulers;
 mod stores;
-mod texts;
-mod tolerance;
-mod unresponsive;
-pub mod unsafe_recovery;
 
 /// How long another member waits for the leader's findings. The leader itself waits a few seconds for unresponsive processes.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// Why something was not done, for the administrator.
-type AdminFailure = String;
 
 pub struct AdminService {
     context: Arc<PlacementContext>,
@@ -47,13 +37,6 @@ pub struct AdminService {
 impl AdminService {
     pub fn new(context: Arc<PlacementContext>) -> Self {
         Self { context }
-    }
-}
-
-fn not_committed(error: CommitError) -> AdminFailure {
-    match error {
-        CommitError::Refused(why) => why,
-        CommitError::Propose(error) => format!("{error}; check the current state, and try again"),
     }
 }
 
@@ -192,7 +175,7 @@ impl Admin for AdminService {
 
     async fn quota_list(&self, _: Request<QuotaListRequest>) -> Result<Response<QuotaListResponse>, Status> {
         answer!(self, QuotaListResponse, |context, term, answer| {
-            answer = QuotaListResponse { header: answer.header, ..quotas::list(context, term) };
+            answer = QuotaListResponse { header: answer.header, ..quotas::calls::list(context, term) };
         })
     }
 
@@ -226,7 +209,7 @@ impl Admin for AdminService {
 
     async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<RecoverResponse>, Status> {
         answer!(self, RecoverResponse, |context, term, answer| {
-            match unsafe_recovery::recover(context, term, &request.into_inner()).await {
+            match unsafe_recovery::calls::recover(context, term, &request.into_inner()).await {
                 Ok(found) => answer = RecoverResponse { header: answer.header, ..found },
                 Err(failed) => answer.failed = failed,
             }
@@ -237,7 +220,7 @@ impl Admin for AdminService {
         let (context, asked) = (&*self.context, Instant::now());
         let members = members::list_when_led(context).await;
         let guards = health::access_lists::fetch(context, &members).await;
-        let recent = health::RecentReports::fetch(&self.context).await?;
+        let recent = health::fetch_recent(&self.context).await?;
         let (header, term) = context.header();
         let Some(term) = term else {
             let Some(leader) = members.iter().find(|member| member.leads) else {
@@ -257,7 +240,7 @@ impl Admin for AdminService {
         let found = health::settled(asked, check).await;
         // Another member may lead by now.
         let header = context.header().0;
-        let replica_check = Some(crate::replica_check::summary(context));
+        let replica_check = Some(crate::regions::replica_check::summary(context));
         Ok(Response::new(HealthResponse { header: Some(header), members, replica_check, ..found }))
     }
 

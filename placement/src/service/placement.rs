@@ -23,19 +23,19 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::credentials::call_back;
-use crate::backup_state;
 use crate::compaction::{self, CompactionFailure};
 use crate::context::PlacementContext;
-use crate::event_recorder::observe;
-use crate::init_cluster;
-use crate::lease_memory::LeaseMemory;
-use crate::liveness::{HeartbeatOutcome, IncarnationVerdict};
+use crate::diagnostics::event_recorder::observe;
+use crate::membership::proxies;
 use crate::membership::stale_member;
-use crate::proxies;
-use crate::release_reports::{ProxyCredential, ReleaseReport};
+use crate::regions::init_cluster;
+use crate::state::backup_state;
+use crate::state::state_machine::ProposeError;
 use crate::state::{PlacementApplyResult, StoreRecord};
-use crate::state_machine::ProposeError;
+use crate::stores::lease_memory::LeaseMemory;
+use crate::stores::liveness::{HeartbeatOutcome, IncarnationVerdict};
+use crate::stores::release_reports::{ProxyCredential, ReleaseReport};
+use crate::users::credentials::call_back;
 
 /// How many routes one response contains at most.
 const ROUTES_MAX: usize = 1_024;
@@ -53,7 +53,7 @@ const NO_MAJORITY: &str = "the placement group has not responded in time; is a m
 
 /// Also implements the `Users`, `BackupState`, `Comparison` and `Insight` services.
 pub struct PlacementService {
-    pub(super) context: Arc<PlacementContext>,
+    pub context: Arc<PlacementContext>,
 }
 
 impl PlacementService {
@@ -237,7 +237,7 @@ impl PlacementService {
         let (mut leader_cache, now) = (self.context.leader_cache(term), Instant::now());
         self.context.replica.read(|state| {
             leader_cache.refresh_overview(state, now);
-            answer.readiness = crate::readiness::of_store(state, &leader_cache, id, now);
+            answer.readiness = crate::membership::readiness::of_store(state, &leader_cache, id, now);
             (answer.stores, answer.stores_version) = leader_cache.stores_since(state, stores_version);
             // A store registers again if it finds itself at another address, so it always gets its own entry.
             if answer.stores.iter().all(|store| store.id != id.0) {
@@ -369,7 +369,7 @@ impl PlacementService {
         answer.drop_below = leader_cache.drop_below;
         leader_cache.history_floor = leader_cache.history_floor.max(beat.history_floor);
         leader_cache.store_floors.insert(id, beat.history_floor);
-        super::admin::unsafe_recovery::on_heartbeat(&self.context, &mut leader_cache, &mut beat, answer);
+        crate::unsafe_recovery::calls::on_heartbeat(&self.context, &mut leader_cache, &mut beat, answer);
         answer.quotas = beat.quotas.take().map(|report| leader_cache.quotas.on_store_report(id, report, now));
         answer.gone = leader_cache.dispatch.on_region_reports(beat);
         answer.doubted = leader_cache.dispatch.suspected_merged();
@@ -472,7 +472,7 @@ impl Placement for PlacementService {
         let own_floor = beat.history_floor;
         self.on_store_heartbeat(term, beat, release, &mut answer);
         if has_lost_writes && answer.failed.is_empty() {
-            let ended = super::admin::unsafe_recovery::on_lost_writes(&self.context, term).await;
+            let ended = crate::unsafe_recovery::calls::on_lost_writes(&self.context, term).await;
             let ended = ended.inspect_err(|why| tracing::debug!(why, "a store's loss is not made up for yet"));
             answer.has_ended_history = Some(ended.is_ok());
             answer.drop_below = answer.drop_below.max(ended.unwrap_or(0));

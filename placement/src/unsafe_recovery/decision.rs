@@ -9,8 +9,8 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ForcedReplica, LeaderlessReplica, Peer, Region, RegionEpoch, StalePeer};
 
-use super::inventory::ReplicaInventory;
 use super::plan::RecoveryChoice;
+use crate::stores::inventory::ReplicaInventory;
 
 /// How far a chosen copy has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{HeldReplica, Peer, Region};
 use bytes::Bytes;
 
-use super::inventory::ReplicaInventory;
+use crate::stores::inventory::ReplicaInventory;
 
 #[derive(Clone, Copy, Debug)]
 pub struct SurvivingReplica<'a> {

@@ -8,8 +8,8 @@ use braid_proto::pb::{CensusPart, HeldReplica, Holdings, Peer, Region, RegionEpo
 use tokio::time::Instant;
 
 use super::decision::{carried_out, chosen, empty, epoch_after, is_to_create, orders};
-use super::inventory::{InventoryCollector, ReplicaInventory, StoreInventory, has_peer_on};
 use super::plan::RecoveryPlan;
+use crate::stores::inventory::{InventoryCollector, ReplicaInventory, StoreInventory, has_peer_on};
 
 mod histories;
 

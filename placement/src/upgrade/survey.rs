@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::countdown::{RISE_AFTER, UpgradeReadiness};
 use crate::context::{LeaderCache, PlacementContext};
-use crate::release_reports::ReleaseReport;
 use crate::state::PlacementState;
+use crate::stores::release_reports::ReleaseReport;
 
 /// How many processes a text names.
 const NAMED_MAX: usize = 5;

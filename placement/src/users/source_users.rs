@@ -22,10 +22,10 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::id::Term;
 
 use super::{AuthChangeError, await_propagation, commit, proxies_know, random_key};
-use crate::backup_state;
 use crate::context::PlacementContext;
-use crate::peer_credential;
 use crate::state::PlacementState;
+use crate::state::backup_state;
+use crate::users::peer_credential;
 
 /// Two heartbeats, with which stores hear that their peer ports require the credential.
 const STORES_HEAR: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@ use braid_proto::pb::StoreStats;
 use futures::poll;
 
 use super::*;
-use crate::init_cluster::run;
+use crate::regions::init_cluster::run;
 
 /// Registers the store `name`, which then sends a heartbeat. Returns its id.
 async fn join_as(group: &Group, name: &str) -> u64 {

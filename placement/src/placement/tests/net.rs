@@ -15,10 +15,10 @@ use tonic::{Request, Response};
 
 use super::CLUSTER;
 use crate::context::PlacementContext;
-use crate::membership::member_client::{MemberRpc, MemberStatusResult};
-use crate::membership::member_list::MemberConfig;
+use crate::context::member_client::{MemberRpc, MemberStatusResult};
+use crate::context::member_list::MemberConfig;
+use crate::membership::service::MembersService;
 use crate::placement::PlacementDriver;
-use crate::service::MembersService;
 
 /// Turns a member's answer about itself into that of another release.
 pub type Disguise = fn(&mut MemberResponse);

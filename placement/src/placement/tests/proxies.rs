@@ -16,7 +16,7 @@ use braid_proto::pb::{
 };
 
 use super::*;
-use crate::liveness::PROXY_DOWN;
+use crate::stores::liveness::PROXY_DOWN;
 
 fn proxy(member_id: u64) -> ProxyHeartbeatRequest {
     ProxyHeartbeatRequest {
@@ -128,7 +128,8 @@ async fn a_silent_proxy_is_removed_and_nobody_else() {
         group.proxy_beat(proxy(id)).await;
     }
     let context = Arc::clone(&group.leader().await.context);
-    let remove = async |id| crate::proxies::remove(&context, context.leader_term().expect("it leads"), id).await;
+    let remove =
+        async |id| crate::membership::proxies::remove(&context, context.leader_term().expect("it leads"), id).await;
     let why = async |id| remove(id).await.expect_err("refused").message;
     assert_eq!(why(7).await, error::MEMBER_NOT_FOUND.message);
     assert!(why(60).await.contains("stop it first"));

@@ -5,7 +5,8 @@ use braid_proto::pb::{ListedMember, MemberList, ProxyHeartbeatRequest};
 
 use super::scheduling::{World, lively, paused};
 use super::*;
-use crate::membership::{change, member_list, replica_surge};
+use crate::context::member_list;
+use crate::membership::{change, replica_surge};
 
 /// The member list's entry for the server with the store `n{number}`.
 fn server(number: usize) -> ListedMember {

@@ -10,10 +10,10 @@ use braid_proto::id::StoreId;
 use rocksdb::{DB, Options};
 
 use super::*;
-use crate::dispatch::id_pool;
+use crate::regions::dispatch::id_pool;
 use crate::state::rows::StateRow;
+use crate::state::state_machine::CF_PLACEMENT;
 use crate::state::{IDS_MAX, PlacementState};
-use crate::state_machine::CF_PLACEMENT;
 
 /// Allocates ids at the leader. Ids are lost if their leader is replaced at that moment, which does no harm.
 pub async fn allocate(group: &Group, count: u64) -> u64 {

@@ -16,7 +16,7 @@ mod returns;
 
 /// Longer than it takes until a store counts as unresponsive.
 pub async fn silence() {
-    tokio::time::sleep(crate::liveness::DISCONNECTED + Duration::from_millis(200)).await;
+    tokio::time::sleep(crate::stores::liveness::DISCONNECTED + Duration::from_millis(200)).await;
 }
 
 impl World {

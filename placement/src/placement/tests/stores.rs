@@ -20,7 +20,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::CLUSTER;
-use crate::store_admin::{OrderError, OrderResult, StoreOrders};
+use crate::context::store_admin::{OrderError, OrderResult, StoreOrders};
 
 /// The size of each region.
 pub const REGION_BYTES: u64 = 8 << 20;

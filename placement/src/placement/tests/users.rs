@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::*;
-use crate::liveness::{LivenessTracker, PROXY_DOWN};
 use crate::service::PlacementService;
+use crate::stores::liveness::{LivenessTracker, PROXY_DOWN};
 
 async fn change(leader: &PlacementDriver, change: Change) -> Result<ChangeUsersResponse, Status> {
     let service = PlacementService::new(Arc::clone(&leader.context));

@@ -9,11 +9,13 @@ use braid_planner::{Operator, PlanOrigin, SchedulerKind, StoreAvailability};
 use braid_proto::id::Term;
 use braid_world::world;
 
-use super::{AdminFailure, texts, tolerance};
+use crate::context::AdminFailure;
 use crate::context::PlacementContext;
-use crate::dispatch::OperatorDispatcher;
-use crate::liveness::DISCONNECTED;
 use crate::membership::growth::{self, GrowthObstacle};
+use crate::membership::tolerance;
+use crate::regions::dispatch::OperatorDispatcher;
+use crate::regions::texts;
+use crate::stores::liveness::DISCONNECTED;
 
 /// How many operators in progress are listed; the others are counted.
 const NAMED_MAX: usize = 5;

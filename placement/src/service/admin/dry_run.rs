@@ -7,8 +7,11 @@ use braid_planner::risks::{ClusterLists, RiskKind};
 use braid_proto::id::{StoreId, Term};
 use tokio::time::sleep;
 
-use super::{AdminFailure, members, planned_copies, regions, schedulers, stores};
+use super::{planned_copies, stores};
+use crate::context::AdminFailure;
 use crate::context::{LeaderCache, PlacementContext};
+use crate::membership::members;
+use crate::regions::{calls as regions, schedulers};
 
 pub async fn run(
     context: &PlacementContext,

@@ -12,10 +12,11 @@ use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::StoreStats;
 use braid_proto::text::counted;
 
-use super::{AdminFailure, balance};
+use super::balance;
+use crate::context::AdminFailure;
 use crate::context::{LeaderCache, PlacementContext};
 use crate::membership::growth::REPLICAS_OF_THREE;
-use crate::room;
+use crate::stores::room;
 
 /// Most stores that one dry run adds.
 const ADDED_MAX: u32 = 100;

@@ -14,12 +14,12 @@ use braid_proto::length_limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use braid_proto::text::counted;
 use tokio::time::Instant;
 
-use super::texts::{self, drain_waits};
-use super::{AdminFailure, not_committed};
+use crate::context::event_log::admin_changes;
+use crate::context::{AdminFailure, not_committed};
 use crate::context::{LeaderCache, PlacementContext};
-use crate::dispatch::RemovalBlocker;
-use crate::event_log::admin_changes;
 use crate::membership;
+use crate::regions::dispatch::RemovalBlocker;
+use crate::regions::texts::{self, drain_waits};
 use crate::state::StoreRecord;
 
 /// The largest weight: such a store gets a thousand times as much as one of weight 1.

@@ -6,7 +6,7 @@ use braid_control::pb::MergeInto;
 
 use super::super::scheduling::lively;
 use super::*;
-use crate::service::admin::health::replaced_stores::findings;
+use crate::diagnostics::health::replaced_stores::findings;
 
 /// The store registers with the id from its directory.
 pub async fn comes_back(world: &World, store: u64, name: &str) {

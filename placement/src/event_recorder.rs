@@ -1,4 +1,0 @@
-//! The tasks that write the [chronicle](crate::event_log) and copy it to the other members.
-
-pub mod observe;
-pub mod replicate;
