@@ -1,4 +1,6 @@
-//! Changes holds on history and the checkpoint of a restore for proxies.
+//! Changes holds on history and the checkpoint of a restore for proxies. [`crate::state::backup_state`] explains what is stored.
+
+use std::sync::Arc;
 
 use braid_control::pb::backup_state_server::BackupState;
 use braid_control::pb::checkpoint_restore_request::Change;
@@ -19,9 +21,8 @@ use tonic::{Request, Response, Status};
 use crate::context::PlacementContext;
 use crate::context::event_log::event;
 use crate::membership::change::{self, MemberListChangeError};
-use crate::service::PlacementService;
-use crate::state::PlacementState;
-use crate::state::backup_state;
+use crate::state::{PlacementState, backup_state};
+use crate::users::auth_versions::Followers;
 use crate::users::{AuthChangeError, source_users};
 
 pub mod checkpoint;
@@ -167,8 +168,13 @@ fn apply(stored: &mut RestoreState, state: &PlacementState, change: Change) -> O
     None
 }
 
+pub struct BackupService {
+    pub context: Arc<PlacementContext>,
+    pub followers: Arc<Followers>,
+}
+
 #[tonic::async_trait]
-impl BackupState for PlacementService {
+impl BackupState for BackupService {
     async fn hold_history(
         &self,
         request: Request<HoldHistoryRequest>,
@@ -234,13 +240,21 @@ impl BackupState for PlacementService {
             }
             // After the edit, with which a standby takes its secret. Without a secret, its command would be locked out.
             if let Some(root) = request.root {
-                let copied =
-                    Box::pin(source_users::copy_administrators(&self.context, term, &secret_digest, root)).await;
+                let copied = Box::pin(source_users::copy_administrators(
+                    &self.context,
+                    &self.followers,
+                    term,
+                    &secret_digest,
+                    root,
+                ))
+                .await;
                 copied.map_err(users_not_copied)?;
             }
         }
         if let Some((term, users)) = term.zip(request.users) {
-            Box::pin(source_users::install(&self.context, term, users)).await.map_err(users_not_copied)?;
+            Box::pin(source_users::install(&self.context, &self.followers, term, users))
+                .await
+                .map_err(users_not_copied)?;
         }
         let (checkpoint, is_unfinished) = self.context.replica.read(|state| {
             let mut checkpoint = state.restore().checkpoint.clone();

@@ -10,7 +10,7 @@
 //! A compaction is complete once it is committed: reads below the boundary are rejected, whatever is still on disk. Stores discard history
 //! in their own time. Clients that want to wait for that (`physical`) do so here.
 //!
-//! Automatic compaction takes its revision from `auto`, and lowers it to the oldest of the `history_cursors`.
+//! Automatic compaction takes its revision from `auto`, and lowers it to the oldest history cursor ([`cursor_scan`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +26,8 @@ use braid_world::sabotage;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::context::PlacementContext;
 use crate::context::event_log::event;
+use crate::context::{NO_MAJORITY, PlacementContext};
 use crate::state::PlacementApplyResult;
 use crate::state::state_machine::ProposeError;
 
@@ -52,9 +52,9 @@ pub enum CompactionFailure {
     },
     /// This member does not lead. Ask another one.
     NotLeader,
-    /// It has certainly not been done. Try again later.
+    /// The change has certainly not been made. Try again later.
     NotYet(String),
-    /// It may have been done.
+    /// The change may have been made.
     Unknown(String),
 }
 
@@ -87,7 +87,7 @@ pub async fn compact(
         term,
         Op::Compact(Compact { revision: revision.0 }),
         Box::new(move |result| {
-            // On the apply thread, before the client gets its answer. It also happens if the client has gone.
+            // On the apply thread, before the client gets its answer, and even if the client has gone.
             let is_done = result == Ok(PlacementApplyResult::Done);
             sabotage!(C3, let is_done = false);
             if is_done {
@@ -110,16 +110,14 @@ pub async fn compact(
         Ok(Ok(Err(error @ ProposeError::Overloaded))) => Err(CompactionFailure::NotYet(error.to_string())),
         Ok(Ok(Err(error @ ProposeError::Unknown))) => Err(CompactionFailure::Unknown(error.to_string())),
         Ok(Err(_)) => Err(CompactionFailure::Unknown("the member is stopping".to_owned())),
-        Err(_) => Err(CompactionFailure::Unknown(
-            "the placement group has not responded in time; is a majority of its members up?".to_owned(),
-        )),
+        Err(_) => Err(CompactionFailure::Unknown(NO_MAJORITY.to_owned())),
     }
 }
 
 /// Waits until every live store has discarded the history below `revision`. Returns false if this member no longer leads in `term`. There
 /// is no time limit: callers set their own.
 pub async fn await_dropped(context: &PlacementContext, term: Term, revision: Revision) -> bool {
-    // Every heartbeat wakes this task. It looks at all stores only when the one that it waits for is done.
+    // Every heartbeat wakes this task, so all stores are checked only when the awaited store is done.
     let mut awaited: Option<StoreId> = None;
     loop {
         let next_report = context.report_arrived.notified();

@@ -1,4 +1,7 @@
-//! What the services of a member share: configuration, replicated state, sequencer, and the leader's memory.
+//! What the subjects of a member share: configuration, replicated state, sequencer, and the leader's memory.
+//!
+//! `regions` and `quotas` keep their values in the leader's memory, because each heartbeat updates them under one lock. The other subjects
+//! import this module, and this module knows nothing of them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +22,8 @@ use braid_proto::pb::{
     ClusterEvent, MemberResponse, PlacementHeader, Region, StateSummary, Store, StoreStats, StoresSize,
 };
 use braid_world::{crashes, world};
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -29,7 +33,6 @@ use crate::context::member_client::{MemberRpc, MemberStatusResult};
 use crate::context::member_dir::MemberDir;
 use crate::context::member_list::MemberConfig;
 use crate::context::store_admin::StoreOrders;
-use crate::diagnostics::last_hour::LastHour;
 use crate::quotas::QuotaTracker;
 use crate::regions::bootstrap::BootstrapPlan;
 use crate::regions::dispatch::{DispatchConfig, OperatorDispatcher};
@@ -43,7 +46,6 @@ use crate::stores::liveness::LivenessTracker;
 use crate::stores::overview::{StoreOverview, VersionedAddresses};
 use crate::stores::release_reports::{HeartbeatReports, MemberReports};
 use crate::stores::room;
-use crate::users::auth_versions::{AuthFollowers, AuthNotifiers};
 
 pub mod event_log;
 pub mod findings;
@@ -53,7 +55,9 @@ pub mod member_list;
 pub mod planning_thread;
 pub mod store_admin;
 
-/// How long a change waits for the previous one.
+/// Why the outcome of a change is unknown after its time limit.
+pub const NO_MAJORITY: &str = "the placement group has not responded in time; is a majority of its members up?";
+/// How long a change waits for the previous change.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Why the replicated state was not changed.
@@ -62,7 +66,7 @@ pub enum CommitError {
     /// The operation was not committed, or its outcome is unknown.
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The state machine rejected it, or the previous change takes too long.
+    /// The state machine rejected the operation, or the previous change takes too long.
     #[error("{0}")]
     Refused(String),
 }
@@ -78,7 +82,7 @@ pub fn not_committed(error: CommitError) -> AdminFailure {
     }
 }
 
-/// What a leader has learned in its term. It is not replicated, because stores and proxies report everything again to the next leader.
+/// What a leader has learned in its term. Not replicated, because stores and proxies report everything again to the next leader.
 #[derive(Debug)]
 pub struct LeaderCache {
     term: Term,
@@ -91,9 +95,9 @@ pub struct LeaderCache {
     pub drop_below: i64,
     /// The highest revision below which some store has let go of its history.
     pub history_floor: i64,
-    /// The same for each store.
+    /// The revision below which each store has let go of its history.
     pub store_floors: BTreeMap<StoreId, i64>,
-    /// The history cursors, for `health`. `None`: no prefix is set, or they have not been read yet.
+    /// The history cursors, for `health`. `None`: no prefix is set, or the cursors have not been read yet.
     pub cursors: Option<CursorReport>,
     /// [`Self::room`] at the last run of the schedulers, as proxies get it.
     pub data_size: StoresSize,
@@ -176,7 +180,7 @@ impl LeaderCache {
         self.room_with(self.dispatch.planner().config().replicas)
     }
 
-    /// The same with another replication factor.
+    /// How much more data the cluster could take with another replication factor.
     pub fn room_with(&self, replicas: usize) -> Room {
         let config = PlannerConfig { replicas, ..self.dispatch.planner().config().clone() };
         match self.dispatch.ready() {
@@ -192,10 +196,8 @@ impl LeaderCache {
     }
 }
 
-/// Everything that the services of a member share.
-pub struct PlacementContext {
-    pub cluster_id: ClusterId,
-    pub member: u64,
+/// The configuration with which a member was started.
+pub struct StartConfig {
     /// The members from `--initial-cluster`, or those that the directory remembers.
     pub founders: Vec<MemberConfig>,
     /// Replicas that each region should have if there are enough stores.
@@ -203,36 +205,45 @@ pub struct PlacementContext {
     pub has_peer_tls: bool,
     /// The plan for the first regions.
     pub plan: BootstrapPlan,
+    /// See [`PlacementContext::founding_version`].
+    pub first_version: ClusterVersion,
+    /// When the member was opened, in milliseconds since 1970.
+    pub opened_ms: u64,
+}
+
+/// A member's part in a recovery of placement's own group ([`crate::force_new_cluster`]).
+#[derive(Default)]
+pub struct GroupRecovery {
+    /// Whether this start has to make the member the only one. Set before other members can ask.
+    pub is_forced: AtomicBool,
+    /// The state that the member had when this start made it the only one.
+    pub forced_from: OnceLock<StateSummary>,
+    /// Whether the member's log may lack committed entries, and the member has not made up for them yet.
+    pub has_lost_entries: watch::Sender<bool>,
+}
+
+/// What the subjects of a member share.
+pub struct PlacementContext {
+    pub cluster_id: ClusterId,
+    pub member: u64,
+    pub config: StartConfig,
     /// The initial configuration of the schedulers.
     pub setup: DispatchConfig,
     /// The replicated state.
     pub replica: Arc<PlacementReplica>,
     pub sequencer: Arc<LocalSequencer>,
-    /// What proxies and stores have reported about the last hour.
-    pub last_hour: LastHour,
     /// Events, and how far replicas have been compared.
     pub event_log: ClusterEventLog,
-    /// When this member was opened, in milliseconds since 1970.
-    pub opened_ms: u64,
     pub orders: Arc<dyn StoreOrders>,
     pub member_dir: MemberDir,
-    /// Whether this start has to make the member the only one. Set before other members can ask.
-    pub is_forced: AtomicBool,
-    /// The state that it had when this start made it the only member.
-    pub forced_from: OnceLock<StateSummary>,
-    /// Whether its log may lack entries that were committed, and it has not made up for them yet ([`crate::force_new_cluster`]).
-    pub has_lost_entries: watch::Sender<bool>,
-    /// The newest generation that its process has heard of.
+    pub recovery: GroupRecovery,
+    /// The newest generation that this process has heard of.
     pub generations: GenerationTracker,
-    /// See [`Self::founding_version`].
-    first_version: ClusterVersion,
-    /// What its process knows of the cluster version. Gates in placement ask the replicated state instead, which may be older after a
+    /// What this process knows of the cluster version. Gates in placement ask the replicated state instead, which may be older after a
     /// recovery.
     pub versions: VersionTracker,
     /// The releases of the other members.
     pub member_reports: MemberReports,
-    /// Why it has to end, if placement has gone on without it.
-    pub left_behind: watch::Sender<Option<&'static str>>,
     /// Asks the other members.
     pub member_client: Arc<dyn MemberRpc>,
     /// The raft host, once it is open.
@@ -241,20 +252,15 @@ pub struct PlacementContext {
     pub joining: tokio::sync::Mutex<()>,
     /// See [`Self::lock_changes`].
     changing: Arc<tokio::sync::Mutex<()>>,
-    /// Whether this member has been removed from the cluster.
-    pub removed: watch::Sender<bool>,
-    /// Whether it has taken part in the group since it was opened.
-    pub has_taken_part: watch::Sender<bool>,
     /// A report has arrived that a new cluster, or an order in progress, may be waiting for.
     pub report_arrived: Notify,
     /// There may be orders to send.
     pub work: Notify,
-    /// A recovery is under way, or fenced replicas wait for one.
+    /// A recovery of regions is under way, or fenced replicas wait for one.
     pub recovering: Notify,
-    /// Changes of users and roles.
-    pub users: AuthNotifiers,
+    /// Users or roles may have changed in the replicated state.
+    pub users_changed: watch::Sender<()>,
     leader_cache: Mutex<LeaderCache>,
-    followers: Mutex<(Term, AuthFollowers)>,
 }
 
 impl PlacementContext {
@@ -263,62 +269,51 @@ impl PlacementContext {
     pub fn new(
         cluster_id: ClusterId,
         member: u64,
-        founders: Vec<MemberConfig>,
-        replicas_max: usize,
-        has_peer_tls: bool,
-        plan: BootstrapPlan,
+        config: StartConfig,
         setup: DispatchConfig,
         replica: Arc<PlacementReplica>,
-        sequencer: Arc<LocalSequencer>,
         orders: Arc<dyn StoreOrders>,
         member_dir: MemberDir,
-        others: Arc<dyn MemberRpc>,
+        member_client: Arc<dyn MemberRpc>,
         generations: GenerationTracker,
-        first_version: ClusterVersion,
         versions: VersionTracker,
     ) -> Self {
-        let leader_cache = LeaderCache::new(Term::INVALID, &setup, Vec::new());
         Self {
             cluster_id,
             member,
-            founders,
-            replicas_max,
-            has_peer_tls,
-            plan,
+            config,
+            leader_cache: Mutex::new(LeaderCache::new(Term::INVALID, &setup, Vec::new())),
             setup,
+            sequencer: LocalSequencer::new(cluster_id, Arc::clone(&replica)),
             replica,
-            sequencer,
-            last_hour: LastHour::default(),
             event_log: ClusterEventLog::default(),
-            opened_ms: world::unix_ms(),
             orders,
             member_dir,
-            is_forced: AtomicBool::default(),
-            forced_from: OnceLock::new(),
-            has_lost_entries: watch::Sender::default(),
+            recovery: GroupRecovery::default(),
             generations,
-            first_version,
             versions,
             member_reports: MemberReports::default(),
-            left_behind: watch::Sender::default(),
-            member_client: others,
+            member_client,
             host: OnceLock::new(),
             joining: tokio::sync::Mutex::default(),
             changing: Arc::default(),
-            removed: watch::Sender::default(),
-            has_taken_part: watch::Sender::default(),
             report_arrived: Notify::new(),
             work: Notify::new(),
             recovering: Notify::new(),
-            users: AuthNotifiers::default(),
-            leader_cache: Mutex::new(leader_cache),
-            followers: Mutex::new((Term::INVALID, AuthFollowers::new(Term::INVALID))),
+            users_changed: watch::Sender::default(),
         }
     }
 
     /// All members that have been started at least once: from the member list, if there is one.
     pub fn members(&self) -> Vec<MemberConfig> {
-        self.replica.read(|state| member_list::members(state.member_list())).unwrap_or_else(|| self.founders.clone())
+        self.replica
+            .read(|state| member_list::members(state.member_list()))
+            .unwrap_or_else(|| self.config.founders.clone())
+    }
+
+    /// [`Self::members`] without this member.
+    pub fn other_members(&self) -> Vec<MemberConfig> {
+        self.members().into_iter().filter(|member| member.id != self.member).collect()
     }
 
     /// Whether a member is a learner: it receives the log, but must not get a vote.
@@ -339,9 +334,9 @@ impl PlacementContext {
     /// The version with which this member would found the cluster. A member of the previous release could not apply the entries of a newer
     /// one, so it lowers the version.
     pub fn founding_version(&self) -> ClusterVersion {
-        let reports = self.founders.iter().filter_map(|founder| self.member_reports.get(founder.id));
+        let reports = self.config.founders.iter().filter_map(|founder| self.member_reports.get(founder.id));
         let releases = reports.map(|(report, _)| report.release.newest().max(Release::PREVIOUS));
-        ClusterVersion(releases.fold(self.first_version.0, Release::min))
+        ClusterVersion(releases.fold(self.config.first_version.0, Release::min))
     }
 
     /// Logs that a process was refused for its release, and makes an event of it. The process may keep trying.
@@ -357,19 +352,19 @@ impl PlacementContext {
         self.replica.read(PlacementState::generation)
     }
 
-    /// Whether placement's group was recovered without the copy that this member has. It then takes no part in anything (rule G3).
+    /// Whether placement's group was recovered without the copy that this member has. The member then takes no part in anything (rule G3).
     pub fn is_outdated(&self) -> bool {
         let is_past =
             |state: &PlacementState| state.cluster_id().is_valid() && self.generations.is_past(state.generation());
         self.replica.read(is_past) && self.peer().is_some()
     }
 
-    /// Whether it may act as the leader if it is elected.
+    /// Whether this member may act as the leader if it is elected.
     pub fn may_lead(&self) -> bool {
-        !*self.has_lost_entries.borrow() && !self.is_outdated()
+        !*self.recovery.has_lost_entries.borrow() && !self.is_outdated()
     }
 
-    /// The id of the local peer, if it is a voter, or a learner that should be one, as far as it knows.
+    /// The id of the local peer, if the peer is a voter, or this member is listed as a learner.
     pub fn active_peer_id(&self, host: &Host) -> Option<u64> {
         let voter = host.handle(REGION).map(|handle| handle.peer()).filter(|peer| !peer.learner).map(|peer| peer.id);
         let learner = || host.handle(REGION).map(|handle| handle.peer().id).filter(|_| self.is_learner(self.member));
@@ -403,7 +398,7 @@ impl PlacementContext {
             takes_part,
             has_leader,
             leader: self.peer().and_then(|handle| handle.leader()).map_or(0, |leader| leader.store_id),
-            is_forced: self.is_forced.load(Ordering::Relaxed),
+            is_forced: self.recovery.is_forced.load(Ordering::Relaxed),
             recent_crashes: crashes::recent(),
             failing_tasks: failing_tasks(),
             unreachable_members: self.member_client.unreachable_from(self.member),
@@ -415,12 +410,18 @@ impl PlacementContext {
 
     /// What another member says about itself, or why there is no answer. The answer of a refused release does not count.
     pub async fn fetch_member_status(&self, member: u64) -> MemberStatusResult {
-        let known = self.members().into_iter().find(|known| known.id == member && known.id != self.member);
+        let known = self.other_members().into_iter().find(|known| known.id == member);
         let member = known.ok_or_else(|| format!("{member:016x} is not another member of the cluster"))?;
         let answer = self.member_client.get_status(&member).await;
         self.member_reports.record(member.id, answer.as_ref().ok());
         let says = answer?;
         self.versions.refusal(&member.name, PeerRelease::from_wire(says.release)).map_or(Ok(says), Err)
+    }
+
+    /// Asks all other members about themselves.
+    pub async fn fetch_all_statuses(&self) -> Vec<(u64, MemberStatusResult)> {
+        let ask = |member| async move { (member, self.fetch_member_status(member).await) };
+        join_all(self.other_members().into_iter().map(|member| ask(member.id))).await
     }
 
     /// The term in which this member leads, if it has heard from a quorum recently. After a pause, another member may lead all the same.
@@ -510,7 +511,7 @@ impl PlacementContext {
     }
 
     /// What the leader of `term` has learned. Everything from earlier terms is forgotten. Only for work on the thread of
-    /// [`crate::context::planning_thread`]: any other thread may have to wait for long.
+    /// [`planning_thread`]: any other thread may have to wait for long.
     pub fn leader_cache(&self, term: Term) -> MutexGuard<'_, LeaderCache> {
         let mut leader_cache = self.leader_cache.lock();
         if leader_cache.term < term {
@@ -519,16 +520,6 @@ impl PlacementContext {
         }
         leader_cache.liveness.note_running(Instant::now());
         leader_cache
-    }
-
-    /// Which version of users and roles each proxy uses, as the leader of `term` knows. Proxies stop serving if they wait for this, so it
-    /// is not part of [`Self::leader_cache`]. Callers that need both lock this one last.
-    pub fn followers(&self, term: Term) -> MappedMutexGuard<'_, AuthFollowers> {
-        let mut followers = self.followers.lock();
-        if followers.0 < term {
-            *followers = (term, AuthFollowers::new(term));
-        }
-        MutexGuard::map(followers, |known| &mut known.1)
     }
 
     /// Updates the schedulers' view from the replicated state.
@@ -602,7 +593,7 @@ impl PlacementContext {
         self.commit(term, binding).await.map(drop)
     }
 
-    /// The command that binds the id of a store; `None` if it is bound.
+    /// The command that binds the id of a store; `None` if the id is bound.
     pub fn binding(&self, id: StoreId) -> Option<Op> {
         let is_bound = self.replica.read(|state| state.store(id).is_some_and(|record| record.held_peers));
         (!is_bound).then_some(Op::HoldPeers(HoldPeers { store_id: id.0 }))

@@ -37,12 +37,11 @@ use braid_host::Host;
 use braid_proto::id::{PeerId, RegionId};
 use braid_proto::pb::{JoinRequest, JoinResponse, MemberDirId, MemberResponse, Region};
 use braid_world::world;
-use futures::future::join_all;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::context::PlacementContext;
 use crate::context::member_client::MemberStatusResult;
-use crate::context::member_list::MemberConfig;
 use crate::state::state_machine::random_run_id;
 
 pub mod alarm_findings;
@@ -75,6 +74,17 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LOG_AFTER: Duration = Duration::from_secs(1);
 /// How often the log repeats what a member is waiting for.
 const REPEAT: Duration = Duration::from_secs(10);
+
+/// What a member's process learns about the member's place in the group.
+#[derive(Default)]
+pub struct Participation {
+    /// Whether the member has taken part in the group since it was opened.
+    pub has_taken_part: watch::Sender<bool>,
+    /// Whether the member has been removed from the cluster.
+    pub removed: watch::Sender<bool>,
+    /// Why the member has to end, if placement has gone on without it.
+    pub left_behind: watch::Sender<Option<&'static str>>,
+}
 
 /// What a member without the group does next.
 #[derive(Debug, PartialEq)]
@@ -110,6 +120,7 @@ pub async fn maintain(
     context: Arc<PlacementContext>,
     host: Arc<Host>,
     gate: Arc<InboundFilter>,
+    participation: Arc<Participation>,
     group: Region,
     new: bool,
 ) {
@@ -121,13 +132,13 @@ pub async fn maintain(
     loop {
         let takes_part = async {
             while context.active_peer_id(&host).is_some() {
-                context.has_taken_part.send_replace(true);
+                participation.has_taken_part.send_replace(true);
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
         let joins = async {
             takes_part.await;
-            rejoin(&context, &host, &gate, id, &mut log).await;
+            rejoin(&context, &host, &gate, &participation, id, &mut log).await;
             // This member may not have applied its promotion yet.
             if context.active_peer_id(&host).is_none() {
                 tokio::time::sleep(JOIN_PAUSE).await;
@@ -135,7 +146,7 @@ pub async fn maintain(
         };
         tokio::select! {
             biased;
-            () = stale_member::wait_until_outdated(&context) => stale_member::retire_peer(&context, &host, &gate).await,
+            () = stale_member::wait_until_outdated(&context) => stale_member::retire_peer(&context, &host, &gate, &participation).await,
             () = joins => {}
         }
     }
@@ -151,7 +162,7 @@ async fn begin_if_due(
     log: &mut WaitLog,
 ) {
     loop {
-        match next_step(&context.member_dir.own(), &fetch_all_statuses(context).await, new) {
+        match next_step(&context.member_dir.own(), &context.fetch_all_statuses().await, new) {
             MembershipStep::Begin(company) => match begin(context, host, company, group).await {
                 Ok(()) => {
                     gate.open(local_peer_id(host, group.region_id()));
@@ -181,18 +192,8 @@ fn local_peer_id(host: &Host, group: RegionId) -> u64 {
     host.handle(group).map_or(0, |handle| handle.peer().id)
 }
 
-/// Asks all other members about themselves.
-pub async fn fetch_all_statuses(context: &PlacementContext) -> Vec<(u64, MemberStatusResult)> {
-    let ask = |member| async move { (member, context.fetch_member_status(member).await) };
-    join_all(others(context).into_iter().map(|member| ask(member.id))).await
-}
-
-fn others(context: &PlacementContext) -> Vec<MemberConfig> {
-    context.members().into_iter().filter(|member| member.id != context.member).collect()
-}
-
 fn named(context: &PlacementContext, silent: &[(u64, String)]) -> String {
-    let others = others(context);
+    let others = context.other_members();
     let named = silent.iter().filter_map(|(id, why)| {
         let member = others.iter().find(|member| member.id == *id)?;
         Some(format!("{} ({}): {why}", member.name, member.peer_addr))
@@ -226,7 +227,7 @@ async fn campaign_first(context: &PlacementContext, host: &Host, group: &Region)
     let Some(handle) = host.handle(group.region_id()) else { return };
     while handle.leader().is_none() {
         let begun = |(_, says): &(u64, MemberStatusResult)| says.as_ref().is_ok_and(|says| says.peer_id != 0);
-        if fetch_all_statuses(context).await.iter().all(begun) {
+        if context.fetch_all_statuses().await.iter().all(begun) {
             return handle.campaign();
         }
         tokio::time::sleep(PAUSE).await;
@@ -238,6 +239,7 @@ async fn rejoin(
     context: &Arc<PlacementContext>,
     host: &Arc<Host>,
     gate: &InboundFilter,
+    participation: &Participation,
     group: RegionId,
     log: &mut WaitLog,
 ) {
@@ -256,7 +258,7 @@ async fn rejoin(
     loop {
         gate.admit_only(peer_id);
         match ask_leader(context, peer_id).await {
-            Some(answer) if answer.removed => is_removed(context).await,
+            Some(answer) if answer.removed => note_removal(participation).await,
             Some(answer) if answer.joined && local_peer_id(host, group) == peer_id => break,
             Some(answer) if answer.peer_id != 0 => peer_id = answer.peer_id,
             Some(answer) if !answer.waits.is_empty() => log.log(format!("waiting to rejoin: {}", answer.waits)),
@@ -269,7 +271,7 @@ async fn rejoin(
         }
         tokio::time::sleep(JOIN_PAUSE).await;
     }
-    context.removed.send_replace(false);
+    participation.removed.send_replace(false);
     tracing::info!(peer = %PeerId(peer_id), "rejoined the placement group");
     gate.open(peer_id);
 }
@@ -287,9 +289,9 @@ async fn mark(context: &Arc<PlacementContext>, peer_id: u64) -> std::io::Result<
     marked.await.map_err(std::io::Error::other).flatten()
 }
 
-/// Notes that the member is removed, and pauses. It is taken back if placement had only forgotten its store.
-async fn is_removed(context: &PlacementContext) {
-    if !context.removed.send_replace(true) {
+/// Notes that the member is removed, and pauses. The member is taken back if placement had only forgotten its store.
+async fn note_removal(participation: &Participation) {
+    if !participation.removed.send_replace(true) {
         tracing::warn!("this member has been removed from the cluster; let its process run until it exits");
     }
     tokio::time::sleep(REPEAT).await;
@@ -298,11 +300,11 @@ async fn is_removed(context: &PlacementContext) {
 /// Asks the leader of the newest generation for the next step of this member, whose peer is `peer_id`.
 async fn ask_leader(context: &PlacementContext, peer_id: u64) -> Option<JoinResponse> {
     let (cluster_id, member_id) = (context.cluster_id.0, context.member);
-    let me = context.founders.iter().find(|member| member.id == member_id);
+    let me = context.config.founders.iter().find(|member| member.id == member_id);
     let name = me.map(|me| me.name.clone()).unwrap_or_default();
     let dropped = if peer_id == 0 { lost_changes::summary(context) } else { None };
     let request = JoinRequest { cluster_id, member_id, peer_id, name, has_lost: false, dropped };
-    for member in others(context) {
+    for member in context.other_members() {
         let Some(answer) = context.member_client.join(&member, request.clone()).await else { continue };
         let Some(header) = &answer.header else { continue };
         context.generations.observe(Generation(header.generation));

@@ -34,31 +34,35 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
+use crate::backups::BackupService;
 use crate::compaction::{self, AutoCompaction};
-use crate::context::PlacementContext;
 use crate::context::member_client::{GrpcMemberRpc, MemberRpc};
 use crate::context::member_dir::MemberDir;
 use crate::context::member_list::{MEMBERS_MAX, MemberConfig};
 use crate::context::planning_thread::PlanningThread;
 use crate::context::store_admin::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
+use crate::context::{PlacementContext, StartConfig};
 use crate::diagnostics::event_recorder::{observe, replicate};
+use crate::diagnostics::insight::InsightService;
+use crate::diagnostics::last_hour::LastHour;
 use crate::membership::error::PlacementError;
-use crate::membership::force_new_cluster;
 use crate::membership::service::MembersService;
-use crate::membership::{self, InboundFilter, stale_member};
+use crate::membership::{self, InboundFilter, Participation, force_new_cluster, stale_member};
 use crate::regions::bootstrap::BootstrapPlan;
 use crate::regions::dispatch::{self, DispatchConfig};
-use crate::regions::init_cluster;
-use crate::regions::replica_check;
 use crate::regions::replica_check::schedule::CheckSchedule;
-use crate::sequencer::local::LocalSequencer;
+use crate::regions::replica_check::service::ComparisonService;
+use crate::regions::{init_cluster, replica_check};
 use crate::sequencer::service::SequencerService;
 use crate::service::admin::audit::AuditedAdmin;
 use crate::service::{AdminService, PlacementService, RelayService};
 use crate::state::state_machine::{
     MEMTABLE_BYTES, PlacementReplica, PlacementRole, PlacementStateMachine, REGION, random_run_id,
 };
-use crate::{upgrade, users};
+use crate::users::auth_versions::Followers;
+use crate::users::credentials::CredentialService;
+use crate::users::service::UserService;
+use crate::{unsafe_recovery, upgrade, users};
 
 #[cfg(test)]
 mod tests;
@@ -67,7 +71,7 @@ mod tests;
 const TICK: Duration = Duration::from_millis(200);
 /// How long a leader that is stopping tries to record its last revision. That needs a majority.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long it tries to transfer leadership to each of the other members.
+/// How long a leader that is stopping tries to transfer leadership to each of the other members.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long the store of a stopping server waits for the sequencer to move first.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -129,6 +133,9 @@ pub struct PlacementDriver {
     host: Arc<Host>,
     context: Arc<PlacementContext>,
     gate: Arc<InboundFilter>,
+    participation: Arc<Participation>,
+    followers: Arc<Followers>,
+    insight: Arc<InsightService>,
     planning: PlanningThread,
     leader: JoinHandle<()>,
     /// Keeps the member in its group.
@@ -169,23 +176,25 @@ impl PlacementDriver {
         setup.has_auto_compaction = config.auto_compaction != AutoCompaction::Off;
         (tuning.setup)(&mut setup);
         let replica = PlacementReplica::new(config.member_id, random_run_id());
-        let sequencer = LocalSequencer::new(config.cluster_id, Arc::clone(&replica));
         let member_dir = open_member_dir(&config).await?;
+        let start = StartConfig {
+            founders: config.members.clone(),
+            replicas_max: config.replicas_max,
+            has_peer_tls: config.has_peer_tls,
+            plan,
+            first_version: config.first_version,
+            opened_ms: world::unix_ms(),
+        };
         let context = Arc::new(PlacementContext::new(
             config.cluster_id,
             config.member_id,
-            config.members.clone(),
-            config.replicas_max,
-            config.has_peer_tls,
-            plan,
+            start,
             setup,
             Arc::clone(&replica),
-            sequencer,
             orders(Arc::clone(&replica)),
             member_dir,
             others,
             generations,
-            config.first_version,
             config.versions.clone(),
         ));
         force_new_cluster::announce(&context)?;
@@ -207,10 +216,18 @@ impl PlacementDriver {
         }
         let gate = Arc::new(InboundFilter::new(host.inbound()));
         context.generations.observe(context.generation());
-        let keeping = begin(&config, &context, &host, &gate).await?;
+        let participation = Arc::default();
+        let keeping = begin(&config, &context, &host, &gate, &participation).await?;
         let planning = PlanningThread::start();
-        let leader = tokio::spawn(lead_when_elected(Arc::clone(&context), planning.clone(), config.auto_compaction));
-        Ok(Self { host, context, gate, planning, leader, keeping })
+        let leading = lead_when_elected(
+            Arc::clone(&context),
+            Arc::clone(&participation),
+            planning.clone(),
+            config.auto_compaction,
+        );
+        let leader = tokio::spawn(leading);
+        let insight = Arc::new(InsightService { context: Arc::clone(&context), last_hour: LastHour::default() });
+        Ok(Self { host, context, gate, participation, followers: Arc::default(), insight, planning, leader, keeping })
     }
 
     /// Makes the member the only one of its group, if that was requested ([`force_new_cluster::record_request`]). Its services must be
@@ -226,12 +243,12 @@ impl PlacementDriver {
         force_new_cluster::execute_request(&self.context, &self.host, stop).await
     }
 
-    /// Adds its services to `routes`, which must be served on the peer port.
+    /// Adds the member's services to `routes`, which must be served on the peer port.
     pub fn add_to(&self, routes: Routes) -> Routes {
         let context = || Arc::clone(&self.context);
         let placement = PlacementServer::new(PlacementService::new(context()));
-        let admin = AdminServer::new(AuditedAdmin(AdminService::new(context())));
-        let backup_state = BackupStateServer::new(PlacementService::new(context()));
+        let admin = AdminServer::new(AuditedAdmin(self.admin_service()));
+        let backup_state = BackupStateServer::new(self.backup_service());
         let knows = context();
         routes
             .add_service(RelayService::new(move |address| knows.has_process_at(address)))
@@ -239,13 +256,25 @@ impl PlacementDriver {
             .add_service(self.planning.serve(
                 placement.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX),
             ))
-            .add_service(self.context.last_hour.thread().serve(InsightServer::new(PlacementService::new(context()))))
-            .add_service(self.planning.serve(ComparisonServer::new(PlacementService::new(context()))))
+            .add_service(self.insight.last_hour.thread().serve(InsightServer::from_arc(Arc::clone(&self.insight))))
+            .add_service(self.planning.serve(ComparisonServer::new(ComparisonService { context: context() })))
             .add_service(self.planning.serve(backup_state.max_decoding_message_size(MESSAGE_BYTES_MAX)))
-            .add_service(CredentialsServer::new(PlacementService::new(context())))
+            .add_service(CredentialsServer::new(CredentialService { context: context() }))
             .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.context.sequencer))))
-            .add_service(self.planning.serve(UsersServer::new(PlacementService::new(context()))))
+            .add_service(self.planning.serve(UsersServer::new(self.user_service())))
             .add_service(self.planning.serve(admin.max_encoding_message_size(MESSAGE_BYTES_MAX)))
+    }
+
+    fn admin_service(&self) -> AdminService {
+        AdminService { context: Arc::clone(&self.context), insight: Arc::clone(&self.insight) }
+    }
+
+    fn backup_service(&self) -> BackupService {
+        BackupService { context: Arc::clone(&self.context), followers: Arc::clone(&self.followers) }
+    }
+
+    fn user_service(&self) -> UserService {
+        UserService { context: Arc::clone(&self.context), followers: Arc::clone(&self.followers) }
     }
 
     /// The sequencer, for the store and proxy of the same process.
@@ -275,12 +304,12 @@ impl PlacementDriver {
 
     /// Resolves when the member has been removed from the cluster.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        is_set(self.context.removed.subscribe())
+        is_set(self.participation.removed.subscribe())
     }
 
     /// Resolves with the reason when the member has to end, because placement's group was recovered without it.
     pub fn left_behind(&self) -> impl Future<Output = &'static str> + Send + use<> {
-        let mut why = self.context.left_behind.subscribe();
+        let mut why = self.participation.left_behind.subscribe();
         async move {
             let why = why.wait_for(Option::is_some).await.ok().and_then(|why| *why);
             match why {
@@ -304,7 +333,7 @@ impl PlacementDriver {
 
     /// Resolves when the member takes part in the group, or has done so since it was opened.
     pub fn takes_part(&self) -> impl Future<Output = ()> + Send + use<> {
-        is_set(self.context.has_taken_part.subscribe())
+        is_set(self.participation.has_taken_part.subscribe())
     }
 
     pub fn leads(&self) -> bool {
@@ -416,7 +445,7 @@ fn check(config: &PlacementConfig) -> Result<BootstrapPlan, PlacementError> {
     if ids.len() != config.members.len() || ids.contains(&0) {
         return wrong("member ids must be unique and non-zero".to_owned());
     }
-    // Builds before 0.1.0 let a running cluster grow further. It has to start, so that members can be removed.
+    // Builds before 0.1.0 let a running cluster grow further. Such a cluster has to start, so that members can be removed.
     if config.new && config.members.len() > MEMBERS_MAX {
         return wrong(format!(
             "there are {} placement members; 1 to {MEMBERS_MAX} are supported",
@@ -480,6 +509,7 @@ async fn begin(
     context: &Arc<PlacementContext>,
     host: &Arc<Host>,
     gate: &Arc<InboundFilter>,
+    participation: &Arc<Participation>,
 ) -> Result<JoinHandle<()>, PlacementError> {
     let group = group(&config.members);
     let votes = || host.handle(REGION).is_some_and(|handle| !handle.peer().learner);
@@ -512,7 +542,14 @@ async fn begin(
         // No other member can lead. Without this, the first election would wait for its timeout.
         handle.campaign();
     }
-    let keep = membership::maintain(Arc::clone(context), Arc::clone(host), Arc::clone(gate), group, config.new);
+    let keep = membership::maintain(
+        Arc::clone(context),
+        Arc::clone(host),
+        Arc::clone(gate),
+        Arc::clone(participation),
+        group,
+        config.new,
+    );
     Ok(tokio::spawn(keep))
 }
 
@@ -546,16 +583,21 @@ fn observe(context: &PlacementContext, role: PlacementRole) {
 
 /// Does a leader's work while this member leads, and stops in the middle of it when it no longer does. Follows the cluster version in
 /// every role.
-async fn lead_when_elected(context: Arc<PlacementContext>, planning: PlanningThread, auto: AutoCompaction) {
+async fn lead_when_elected(
+    context: Arc<PlacementContext>,
+    participation: Arc<Participation>,
+    planning: PlanningThread,
+    auto: AutoCompaction,
+) {
     tokio::select! {
         biased;
         () = tick_sequencer(&context) => {}
         () = upgrade::follow_state(&context) => {}
-        _ = planning.run::<()>(Box::pin(plan_when_elected(Arc::clone(&context), auto))) => {}
+        _ = planning.run::<()>(Box::pin(plan_when_elected(Arc::clone(&context), participation, auto))) => {}
     }
 }
 
-/// The part of that work which must not wait for planning.
+/// The part of a leader's work that must not wait for planning.
 async fn tick_sequencer(context: &PlacementContext) {
     let mut roles = context.replica.role();
     while roles.wait_for(|role| matches!(role, PlacementRole::Leads(_))).await.is_ok() {
@@ -564,15 +606,15 @@ async fn tick_sequencer(context: &PlacementContext) {
     }
 }
 
-async fn plan_when_elected(context: Arc<PlacementContext>, auto: AutoCompaction) {
+async fn plan_when_elected(context: Arc<PlacementContext>, participation: Arc<Participation>, auto: AutoCompaction) {
     tokio::select! {
         biased;
-        () = take_roles(&context) => {}
+        () = take_roles(&context, &participation) => {}
         () = compaction::run_auto_compaction(&context, auto, TICK) => unreachable!("automatic compaction never returns"),
     }
 }
 
-async fn take_roles(context: &PlacementContext) {
+async fn take_roles(context: &PlacementContext, participation: &Participation) {
     let mut roles = context.replica.role();
     let leads = metrics::gauge!("braid_placement_is_leader");
     loop {
@@ -585,7 +627,7 @@ async fn take_roles(context: &PlacementContext) {
                     // When its term has ended, a leader must not do anything else.
                     biased;
                     changed = roles.changed() => changed,
-                    () = lead(context, term) => unreachable!("a leader works until its term ends"),
+                    () = lead(context, participation, term) => unreachable!("a leader works until its term ends"),
                 }
             }
             PlacementRole::Follows(term, leader) => {
@@ -607,11 +649,11 @@ async fn take_roles(context: &PlacementContext) {
     }
 }
 
-async fn lead(context: &PlacementContext, term: Term) {
+async fn lead(context: &PlacementContext, participation: &Participation, term: Term) {
     force_new_cluster::compensate_loss(context, term).await;
     tokio::join!(
         force_new_cluster::keep_compensating(context, term),
-        stale_member::probe_stores(context, term),
+        stale_member::probe_stores(context, participation, term),
         maintain_event_log(context, term),
         init_cluster::run(context, term),
         dispatch::run::run(context, term),
@@ -619,7 +661,7 @@ async fn lead(context: &PlacementContext, term: Term) {
         membership::leave::run(context, term),
         membership::change::end_surges(context, term),
         membership::growth::run(context, term),
-        crate::unsafe_recovery::calls::run_unattended(context, term),
+        unsafe_recovery::calls::run_unattended(context, term),
         upgrade::run(context, term),
         users::renew_keys(context, term)
     );

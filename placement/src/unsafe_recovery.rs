@@ -6,7 +6,7 @@
 //!  administrator: what is lost                                                2. lead, once all others are ready
 //! ```
 //!
-//! 1. The only evidence is the [`inventory`] of what the stores hold. The region map may have its entries from any old replica.
+//! 1. The only evidence is the [inventory] of what the stores hold. The region map may have its entries from any old replica.
 //! 2. Only placement's log decides from which replica keys continue. So no two replicas do, even if placement's leader changes.
 //! 3. What was given up never votes again: its store is rejected before it can elect a leader, and its peers are in no configuration that
 //!    is as new.
@@ -16,9 +16,8 @@
 //! 7. A decision stays open until every store that is up has compared the leases of its keys with their records.
 //!
 //! Placement's own group is recovered first, without a decision by placement: [`crate::force_new_cluster`].
-
-use braid_host::RECOVERY_JUMP;
-use braid_proto::id::Term;
+//!
+//! [inventory]: crate::stores::inventory
 
 pub mod calls;
 pub mod damage_findings;
@@ -27,9 +26,3 @@ pub mod loss_findings;
 pub mod plan;
 #[cfg(test)]
 mod tests;
-
-/// Whether placement's group has continued from one member's copy ([`crate::force_new_cluster`]) at some time before `term`, so that later
-/// changes may be lost. No group has as many elections.
-pub fn has_lost_changes(term: Term) -> bool {
-    term.0 > RECOVERY_JUMP
-}

@@ -24,7 +24,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::PlacementContext;
 use crate::context::event_log::event;
-use crate::membership::fetch_all_statuses;
 use crate::regions::dispatch::machines;
 use crate::state::{PlacementState, rising_if};
 use countdown::{Countdown, CountdownStep};
@@ -148,7 +147,7 @@ pub async fn finalize(context: &PlacementContext, term: Term) -> Result<(), Stri
 
 /// Asks all members, and takes the last reports of stores and proxies.
 async fn fresh_survey(context: &PlacementContext, term: Term) -> Survey {
-    fetch_all_statuses(context).await;
+    context.fetch_all_statuses().await;
     Survey::take(context, &context.leader_cache(term), None)
 }
 

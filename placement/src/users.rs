@@ -9,7 +9,6 @@
 //! From the moment at which the sequencer has the new version, no write or linearizable read passes on an older one (rule A1). The wait for
 //! the proxies only lets serializable reads and open watches follow the change, too, on every proxy that responds.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use braid_auth::{AuthStore, PAGE_BYTES};
@@ -24,11 +23,11 @@ use braid_world::{sabotage, world};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
-use crate::context::PlacementContext;
+use crate::context::{NO_MAJORITY, PlacementContext};
 use crate::state::state_machine::ProposeError;
 use crate::state::{PlacementApplyResult, PlacementState};
 use crate::stores::liveness::PROXY_DOWN;
-use crate::users::auth_versions::WAIT;
+use crate::users::auth_versions::{Followers, WAIT};
 use crate::users::token_key::random_key;
 
 pub mod access_lists;
@@ -55,20 +54,25 @@ pub enum AuthChangeError {
     Judged(EtcdStatus),
     /// An administrator has to do something first.
     NotYet(String),
-    /// It has certainly not been done. Try again later.
+    /// The change has certainly not been made. Try again later.
     NotDone(String),
-    /// It may have been done.
+    /// The change may have been made.
     Unknown(String),
 }
 
 /// Changes users or roles. When this returns, the change applies everywhere. The same holds for a refusal: to a client whose first attempt
 /// was not answered, "not granted" means that the right is gone.
-pub async fn change(context: &Arc<PlacementContext>, term: Term, change: Change) -> Result<(), AuthChangeError> {
+pub async fn change(
+    context: &PlacementContext,
+    followers: &Followers,
+    term: Term,
+    change: Change,
+) -> Result<(), AuthChangeError> {
     let was_enabled = context.replica.read(|state| state.users().is_enabled());
     let enables = matches!(change, Change::Enable(_));
     let mut turn = None;
     if enables && !was_enabled {
-        proxies_know(context, term).await?;
+        proxies_know(context, followers, term).await?;
         turn = Some(prepare_credential(context, term).await?);
     }
     let committed = commit(context, term, change).await;
@@ -82,7 +86,7 @@ pub async fn change(context: &Arc<PlacementContext>, term: Term, change: Change)
     let is_used = was_enabled || context.replica.read(|state| state.users().is_enabled());
     sabotage!(A1, let is_used = false);
     if is_used {
-        await_propagation(context, term, version).await;
+        await_propagation(followers, term, version).await;
     }
     committed.map(drop)
 }
@@ -103,36 +107,31 @@ async fn commit(context: &PlacementContext, term: Term, change: Change) -> Resul
     let op = Op::ChangeUsers(UserChange { change: Some(change) });
     let decided = tokio::time::timeout(COMMIT_TIMEOUT, context.replica.propose(term, op)).await;
     context.sequencer.take_marks();
-    context.users.changed.send_replace(());
+    context.users_changed.send_replace(());
     match decided {
         Ok(Ok(PlacementApplyResult::Users(result))) => result.map_err(AuthChangeError::Judged),
         Ok(Ok(other)) => Err(AuthChangeError::Unknown(format!("a change of users returned {other:?}"))),
         Ok(Err(why @ ProposeError::Unknown)) => Err(AuthChangeError::Unknown(why.to_string())),
         Ok(Err(why)) => Err(AuthChangeError::NotDone(why.to_string())),
-        Err(_) => Err(AuthChangeError::Unknown(
-            "the placement group has not responded in time; is a majority of its members up?".to_owned(),
-        )),
+        Err(_) => Err(AuthChangeError::Unknown(NO_MAJORITY.to_owned())),
     }
 }
 
 /// Waits until no responsive proxy uses a version older than `version`.
-async fn await_propagation(context: &PlacementContext, term: Term, version: u64) {
-    let mut followed = context.users.followed.subscribe();
-    while let Some(until) = behind(context, term, version) {
+async fn await_propagation(followers: &Followers, term: Term, version: u64) {
+    let mut followed = followers.followed.subscribe();
+    // The lock is released before each wait.
+    let behind = || followers.of(term).behind(version, Instant::now());
+    while let Some(until) = behind() {
         _ = timeout_at(until, followed.changed()).await;
     }
 }
 
-/// Until when to wait for a proxy that uses an older version than `version`; `None`: there is none.
-pub(crate) fn behind(context: &PlacementContext, term: Term, version: u64) -> Option<Instant> {
-    context.followers(term).behind(version, Instant::now())
-}
-
 /// A proxy that does not reach placement would miss the credential of peer ports, and be locked out.
-async fn proxies_know(context: &PlacementContext, term: Term) -> Result<(), AuthChangeError> {
-    let mut followed = context.users.followed.subscribe();
+async fn proxies_know(context: &PlacementContext, followers: &Followers, term: Term) -> Result<(), AuthChangeError> {
+    let mut followed = followers.followed.subscribe();
     let until = Instant::now() + plus_round_trips(WAIT);
-    while let Some(why) = non_following_proxy_advice(context, term) {
+    while let Some(why) = non_following_proxy_advice(context, followers, term) {
         if timeout_at(until, followed.changed()).await.is_err() {
             return Err(AuthChangeError::NotYet(why));
         }
@@ -141,7 +140,7 @@ async fn proxies_know(context: &PlacementContext, term: Term) -> Result<(), Auth
 }
 
 /// What to do about a proxy that was active recently, but does not follow users and roles.
-fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<String> {
+fn non_following_proxy_advice(context: &PlacementContext, followers: &Followers, term: Term) -> Option<String> {
     let (leader_cache, now) = (context.leader_cache(term), Instant::now());
     // Every proxy that is up sends its next request within this time. If it takes longer, the caller waits for it.
     let lately = now - plus_round_trips(HOLD);
@@ -154,7 +153,7 @@ fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<
     };
     let heard = leader_cache.liveness.proxies(now).into_iter().find_map(|proxy| {
         let (id, name) = (proxy.member.member_id, &proxy.member.name);
-        let followers = context.followers(term);
+        let followers = followers.of(term);
         match (followers.follows(id), followers.has_requested(id, lately)) {
             (false, _) => Some(format!(
                 "{name} serves clients but does not enforce authentication yet: wait for it, or stop it, and try again"
@@ -172,18 +171,23 @@ fn non_following_proxy_advice(context: &PlacementContext, term: Term) -> Option<
 }
 
 /// Records which version a proxy uses, and answers when there is a newer one.
-pub async fn follow(context: &PlacementContext, term: Term, request: &FollowUsersRequest) -> FollowUsersResponse {
+pub async fn follow(
+    context: &PlacementContext,
+    followers: &Followers,
+    term: Term,
+    request: &FollowUsersRequest,
+) -> FollowUsersResponse {
     if request.at_once {
         let (version, updates) =
             context.replica.read(|state| (state.users().version(), updates_since(state.users(), request.version)));
         return FollowUsersResponse { version, ..updates.unwrap_or_default() };
     }
     let deadline = Instant::now() + HOLD;
-    let mut changed = context.users.changed.subscribe();
+    let mut changed = context.users_changed.subscribe();
     // Recorded before the state is read: a change that is not in this answer waits for this proxy.
     let newest = context.replica.read(|state| state.users().version());
-    let version = context.followers(term).on_request(request, newest, Instant::now());
-    context.users.followed.send_replace(());
+    let version = followers.of(term).on_request(request, newest, Instant::now());
+    followers.followed.send_replace(());
     loop {
         let updates = context.replica.read(|state| updates_since(state.users(), version));
         if let Some(updates) = updates {

@@ -1,4 +1,4 @@
-//! Reads the [history cursors](super::cursors) from the stores, for automatic compaction and for `health`.
+//! Reads the [history cursors](crate::stores::history_cursors) from the stores, for automatic compaction and for `health`.
 //!
 //! The read is linearizable, like a client's: it takes a bound from the sequencer, and then reads page by page at that revision from the
 //! leaders of the regions. It goes to the stores' peer ports, so it needs no user.

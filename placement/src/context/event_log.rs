@@ -1,7 +1,7 @@
 //! What every member remembers of the cluster's recent past: its events, and how far replicas have been compared.
 //!
-//! The leader writes it ([`crate::diagnostics::event_recorder`], [`crate::regions::replica_check`]), and copies it to the other members. So it lasts as long as
-//! one member runs. It is not in the group's log: it must not delay the sequencer's windows.
+//! The leader writes the event log ([`crate::diagnostics::event_recorder`], [`crate::regions::replica_check`]), and copies it to the other
+//! members. So the log lasts as long as one member runs. It is not in the group's log: it must not delay the sequencer's windows.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub const DIFFERENCES_MAX: usize = 100;
 /// See [`ClusterEventLog::record_once`].
 const REPEATS_WITHIN_MS: u64 = 30_000;
 
-/// Its locks are taken after all others.
+/// The locks of the event log are taken after all others.
 #[derive(Debug, Default)]
 pub struct ClusterEventLog {
     log: Mutex<EventLog>,
@@ -98,7 +98,7 @@ impl ClusterEventLog {
         self.check.lock().clone()
     }
 
-    /// Changes that, as the leader of `term`.
+    /// Changes how far replicas have been compared, as the leader of `term`.
     pub fn change_check<T>(&self, term: Term, change: impl FnOnce(&mut CheckProgress) -> T) -> T {
         let mut check = self.check.lock();
         check.term = term.0;

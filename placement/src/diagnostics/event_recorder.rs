@@ -1,4 +1,4 @@
-//! The tasks that write the [chronicle](crate::context::event_log) and copy it to the other members.
+//! The tasks that write the [event log](crate::context::event_log) and copy it to the other members.
 
 pub mod observe;
 pub mod replicate;

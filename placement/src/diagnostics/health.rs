@@ -24,9 +24,8 @@ use tonic::Status;
 
 use crate::context::PlacementContext;
 use crate::context::findings::{ClusterView, FindingSeverity, GuardsByAddress, HealthFindings, Kind, RecentReports};
-use crate::diagnostics::insight;
-use crate::regions::init_cluster;
-use crate::regions::{replica_check, schedulers};
+use crate::diagnostics::insight::{self, InsightService};
+use crate::regions::{init_cluster, replica_check, schedulers};
 use crate::state::StoreRecord;
 use crate::{backups, compaction, membership, quotas, unsafe_recovery, upgrade};
 
@@ -98,9 +97,9 @@ const CHECKS: [HealthCheckFn; 32] = [
 ///
 /// # Errors
 /// The process is stopping.
-pub async fn fetch_recent(context: &Arc<PlacementContext>) -> Result<RecentReports, Status> {
-    let (_, Some(term)) = context.header() else { return Ok(RecentReports::default()) };
-    insight::query_view(context, term, |view| RecentReports {
+pub async fn fetch_recent(insight: &Arc<InsightService>) -> Result<RecentReports, Status> {
+    let (_, Some(term)) = insight.context.header() else { return Ok(RecentReports::default()) };
+    insight::query_view(insight, term, |view| RecentReports {
         failing: view.failing(),
         proxies: view.proxy_saturation(),
     })

@@ -12,12 +12,18 @@ use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{InsightReportRequest, InsightReportResponse, Reporter};
 use tonic::{Request, Response, Status};
 
+use super::last_hour::LastHour;
 use crate::context::PlacementContext;
-use crate::service::PlacementService;
 use crate::state::PlacementState;
 
+pub struct InsightService {
+    pub context: Arc<PlacementContext>,
+    /// What proxies and stores have reported about the last hour.
+    pub last_hour: LastHour,
+}
+
 #[tonic::async_trait]
-impl Insight for PlacementService {
+impl Insight for InsightService {
     async fn report(&self, request: Request<InsightReportRequest>) -> Result<Response<InsightReportResponse>, Status> {
         let (context, report) = (&self.context, request.into_inner());
         let (theirs, ours) = (ClusterId(report.cluster_id), context.cluster_id);
@@ -25,7 +31,7 @@ impl Insight for PlacementService {
             return Err(Status::failed_precondition(format!("the report is from cluster {theirs}, this is {ours}")));
         }
         let (header, term) = context.header();
-        let response = term.map(|term| context.last_hour.with(term, |view, now_ms| view.add(&report, now_ms)));
+        let response = term.map(|term| self.last_hour.with(term, |view, now_ms| view.add(&report, now_ms)));
         Ok(Response::new(InsightReportResponse { header: Some(header), ..response.unwrap_or_default() }))
     }
 }
@@ -35,19 +41,19 @@ impl Insight for PlacementService {
 /// # Errors
 /// The process is stopping.
 pub async fn query_view<T: Send + 'static>(
-    context: &Arc<PlacementContext>,
+    insight: &Arc<InsightService>,
     term: Term,
     question: impl FnOnce(InsightQueries<'_>) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let (leader, expected) = (Arc::clone(context), context.replica.read(reporters));
+    let (leader, expected) = (Arc::clone(insight), insight.context.replica.read(reporters));
     let job = async move {
-        let slow = slow_stores(leader.leader_cache(term).map());
+        let slow = slow_stores(leader.context.leader_cache(term).map());
         leader.last_hour.with(term, |view, now_ms| {
             view.set_slow_stores(slow);
             question(InsightQueries { view, expected: &expected, now_ms })
         })
     };
-    let answer = context.last_hour.thread().run::<T>(Box::pin(job)).await;
+    let answer = insight.last_hour.thread().run::<T>(Box::pin(job)).await;
     answer.ok_or_else(|| Status::unavailable("this placement member is stopping"))
 }
 

@@ -23,10 +23,9 @@ use tonic::Code;
 use super::{growth, leave, replica_surge};
 use crate::context::event_log::admin_changes;
 use crate::context::member_list::{self, MEMBERS_MAX, MemberConfig};
-use crate::context::{CommitError, PlacementContext};
-use crate::membership::join;
-use crate::membership::proxies;
+use crate::context::{CommitError, NO_MAJORITY, PlacementContext};
 use crate::membership::readiness::{self, ProcessRef};
+use crate::membership::{join, proxies};
 use crate::state::state_machine::ProposeError;
 
 /// How long a change waits for placement's group.
@@ -48,9 +47,9 @@ pub enum MemberListChangeError {
     Judged(EtcdError),
     /// Another member leads now. Ask that one.
     NotLeader,
-    /// It has certainly not been done. Try again later.
+    /// The change has certainly not been made. Try again later.
     NotDone(String),
-    /// It may have been done.
+    /// The change may have been made.
     Unknown(String),
 }
 
@@ -196,9 +195,7 @@ async fn commit(
             Ok(())
         }
         Ok(Err(error)) => Err(error.into()),
-        Err(_) => Err(MemberListChangeError::Unknown(
-            "the placement group has not responded in time; is a majority of its members up?".to_owned(),
-        )),
+        Err(_) => Err(MemberListChangeError::Unknown(NO_MAJORITY.to_owned())),
     }
 }
 
@@ -207,16 +204,16 @@ pub fn initial_member_list(context: &PlacementContext, member_list: &mut MemberL
     if !member_list.members.is_empty() {
         return;
     }
-    let scheme = if context.has_peer_tls { "https" } else { "http" };
+    let scheme = if context.config.has_peer_tls { "https" } else { "http" };
     let member = |member: &MemberConfig| {
         let heard = context.replica.read(|state| state.proxy(member.id).map(|proxy| proxy.peer_urls.clone()));
         let peer_urls =
             heard.filter(|urls| !urls.is_empty()).unwrap_or(vec![format!("{scheme}://{}", member.peer_addr)]);
         ListedMember { id: member.id, name: member.name.clone(), peer_urls, ..Default::default() }
     };
-    member_list.members = context.founders.iter().map(member).collect();
+    member_list.members = context.config.founders.iter().map(member).collect();
     member_list.members.sort_unstable_by_key(|member| member.id);
-    member_list.replicas_max = context.replicas_max as u32;
+    member_list.replicas_max = context.config.replicas_max as u32;
     member_list.has_fixed_replicas = growth::fixes_replicas(context);
 }
 

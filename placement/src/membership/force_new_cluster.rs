@@ -114,9 +114,9 @@ fn unusable(dir: &Path, error: &io::Error) -> PlacementError {
 pub(crate) fn announce(context: &PlacementContext) -> Result<(), PlacementError> {
     let dir = context.member_dir.dir();
     let is_forced = read(dir).map_err(|error| unusable(dir, &error))?.as_deref() == Some(WANTED);
-    context.is_forced.store(is_forced, Ordering::Relaxed);
+    context.recovery.is_forced.store(is_forced, Ordering::Relaxed);
     // It may be the only member already, which leads as soon as it opens.
-    context.has_lost_entries.send_replace(is_forced);
+    context.recovery.has_lost_entries.send_replace(is_forced);
     if dir.join(ACCEPT_LOSS).exists() || dir.join(LOST).exists() {
         note_loss(context)?;
     }
@@ -126,7 +126,7 @@ pub(crate) fn announce(context: &PlacementContext) -> Result<(), PlacementError>
 fn note_loss(context: &PlacementContext) -> Result<(), PlacementError> {
     let dir = context.member_dir.dir();
     durable::replace(dir, LOST, &format!("{LOST}.tmp"), b"").map_err(|error| unusable(dir, &error))?;
-    context.has_lost_entries.send_replace(true);
+    context.recovery.has_lost_entries.send_replace(true);
     Ok(())
 }
 
@@ -138,7 +138,7 @@ fn clear_loss_marker(context: &PlacementContext) {
     {
         tracing::warn!(%error, file = LOST, "cannot remove this file, so the next start skips revisions again");
     }
-    context.has_lost_entries.send_replace(false);
+    context.recovery.has_lost_entries.send_replace(false);
 }
 
 /// Fulfils the announced request, if there is one, before anything relies on the member. Breaks if `stop` has come while it asked the
@@ -151,7 +151,7 @@ pub(crate) async fn execute_request(
     host: &Host,
     stop: impl Future<Output = ()>,
 ) -> Result<ControlFlow<()>, PlacementError> {
-    if !context.is_forced.load(Ordering::Relaxed) {
+    if !context.recovery.is_forced.load(Ordering::Relaxed) {
         return Ok(ControlFlow::Continue(()));
     }
     let refused = |why: &str| PlacementError::RecoveryRefused(why.to_owned());
@@ -160,7 +160,7 @@ pub(crate) async fn execute_request(
     })?;
     if !is_alone(&handle) {
         // The others may still elect it.
-        context.has_lost_entries.send_replace(context.member_dir.dir().join(LOST).exists());
+        context.recovery.has_lost_entries.send_replace(context.member_dir.dir().join(LOST).exists());
         tokio::select! {
             biased;
             () = stop => return Ok(ControlFlow::Break(())),
@@ -170,19 +170,19 @@ pub(crate) async fn execute_request(
             return Err(refused(REMOVED));
         }
         if let Some(summary) = lost_changes::summary(context) {
-            context.forced_from.get_or_init(|| summary);
+            context.recovery.forced_from.get_or_init(|| summary);
         }
         note_loss(context)?;
         become_sole_member(context, &handle).await.map_err(|why| refused(&why))?;
     }
-    _ = context.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
+    _ = context.recovery.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
     tracing::warn!(
         "this member is now the only one of the placement group; keep all surviving servers running with their data directories so that \
          they rejoin"
     );
     let dir = context.member_dir.dir();
     write(dir, DONE).map_err(|error| unusable(dir, &error))?;
-    context.is_forced.store(false, Ordering::Relaxed);
+    context.recovery.is_forced.store(false, Ordering::Relaxed);
     Ok(ControlFlow::Continue(()))
 }
 
@@ -200,7 +200,7 @@ pub(crate) async fn probe_members(context: &PlacementContext, host: &Host, handl
         let ask = |member: MemberConfig| async move {
             Some((context.fetch_member_status(member.id).await.ok()?, member.name))
         };
-        let others = context.members().into_iter().filter(|member| member.id != context.member);
+        let others = context.other_members().into_iter();
         let answers: Vec<_> = join_all(others.map(ask)).await.into_iter().flatten().collect();
         if let Some(why) = rejection_reason(&context.own_status(), &voters, &answers).filter(|_| !is_alone(handle)) {
             return Err(why);
@@ -280,7 +280,7 @@ async fn campaign(handle: &PeerHandle) {
 pub(crate) async fn compensate_loss(context: &PlacementContext, term: Term) {
     // Its state may be all that knows the generation that callers will ask for.
     context.generations.observe(context.generation());
-    if !*context.has_lost_entries.borrow() {
+    if !*context.recovery.has_lost_entries.borrow() {
         return;
     }
     context.sequencer.step_down(term, String::new());
@@ -299,23 +299,23 @@ pub(crate) async fn compensate_loss(context: &PlacementContext, term: Term) {
 pub(crate) async fn keep_compensating(context: &PlacementContext, term: Term) {
     loop {
         await_store_reports(context, term).await;
-        _ = context.has_lost_entries.subscribe().wait_for(|has_lost| *has_lost).await;
+        _ = context.recovery.has_lost_entries.subscribe().wait_for(|has_lost| *has_lost).await;
         compensate_loss(context, term).await;
     }
 }
 
 /// The leader takes a follower's loss for its own. Returns when that is made up for.
 pub(crate) async fn compensate_for_another(context: &PlacementContext) {
-    context.has_lost_entries.send_replace(true);
-    _ = context.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
+    context.recovery.has_lost_entries.send_replace(true);
+    _ = context.recovery.has_lost_entries.subscribe().wait_for(|has_lost| !has_lost).await;
 }
 
 /// If entries are lost, asks `leader` to make up for them until it has.
 pub(crate) async fn report_loss(context: &PlacementContext, leader: Option<u64>) {
     let mut backoff = REPORT_BACKOFF;
     // A request to continue alone is rejected beside a leader.
-    while *context.has_lost_entries.borrow() && !context.is_forced.load(Ordering::Relaxed) {
-        if let Some(leader) = super::others(context).into_iter().find(|member| Some(member.id) == leader) {
+    while *context.recovery.has_lost_entries.borrow() && !context.recovery.is_forced.load(Ordering::Relaxed) {
+        if let Some(leader) = context.other_members().into_iter().find(|member| Some(member.id) == leader) {
             let (cluster_id, member_id) = (context.cluster_id.0, context.member);
             let peer_id = context.peer().map_or(0, |handle| handle.peer().id);
             let request = JoinRequest { cluster_id, member_id, peer_id, has_lost: true, ..Default::default() };
@@ -352,7 +352,7 @@ async fn commit_entries(context: &PlacementContext, term: Term) -> Result<(), Co
     for op in ops {
         context.commit(term, op).await?;
     }
-    context.users.changed.send_replace(());
+    context.users_changed.send_replace(());
     let name = members.iter().find(|member| member.id == context.member).map_or("", |member| &member.name);
     context.event_log.record(event(term, Kind::Recovery), || match is_alone {
         true => format!("placement was recovered from the state of {name}, which became its only member"),
@@ -370,7 +370,7 @@ fn next_generation(known: Generation, unix_ms: u64, rank: u64) -> Generation {
 }
 
 /// After lost entries, lets the sequencer of `term` start once every store has reported its newest revision or is unresponsive (rule G2).
-/// It waits for one store at least: that of a server opens after its member, and nothing is served without any.
+/// Waits for at least one store: a server's store opens after its member, and nothing is served without a store.
 async fn await_store_reports(context: &PlacementContext, term: Term) {
     while context.replica.read(|state| state.window().follows_a_loss()) {
         let (stores, now) = (context.stores(), Instant::now());

@@ -16,8 +16,7 @@ use braid_proto::pb::{ListedMember, MemberList};
 use tokio::time::sleep;
 
 use super::change;
-use crate::context::member_list;
-use crate::context::{LeaderCache, PlacementContext};
+use crate::context::{LeaderCache, PlacementContext, member_list};
 use crate::state::PlacementState;
 use crate::stores::room::Shortfall;
 
@@ -69,7 +68,7 @@ pub async fn run(context: &PlacementContext, term: Term) {
 
 /// Whether this member's `--replicas` should bind later leaders too. Members that are added later rarely get the flag.
 pub fn fixes_replicas(context: &PlacementContext) -> bool {
-    context.setup.has_replicas_flag && context.replicas_max < REPLICAS_OF_FIVE
+    context.setup.has_replicas_flag && context.config.replicas_max < REPLICAS_OF_FIVE
 }
 
 /// The rise of the default that is due.
@@ -125,7 +124,7 @@ fn target(context: &PlacementContext, state: &PlacementState) -> usize {
     if !state.member_list().members.is_empty() {
         return target_for(state, &state.member_list().members);
     }
-    let founders = context.founders.iter().map(|founder| ListedMember {
+    let founders = context.config.founders.iter().map(|founder| ListedMember {
         id: founder.id,
         name: founder.name.clone(),
         peer_urls: vec![founder.peer_addr.clone()],

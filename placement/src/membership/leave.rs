@@ -20,8 +20,7 @@ use braid_proto::text::counted;
 use tokio::time::{Instant, timeout};
 
 use super::change::{self, MemberListChangeError};
-use crate::context::member_list;
-use crate::context::{CommitError, PlacementContext};
+use crate::context::{CommitError, PlacementContext, member_list};
 use crate::membership::proxies;
 use crate::regions::dispatch::RemovalBlocker;
 use crate::state::PlacementState;

@@ -26,7 +26,9 @@ pub fn summary(context: &PlacementContext) -> Option<StateSummary> {
 /// Records an event if the member that sends `request` had changes that the leader of `term` lacks.
 pub fn report(context: &PlacementContext, term: Term, request: &JoinRequest) {
     let Some(dropped) = request.dropped.filter(|dropped| dropped.generation < context.generation().0) else { return };
-    let lost = summary(context).map(|current| lost(&dropped, &current, context.forced_from.get())).unwrap_or_default();
+    let lost = summary(context)
+        .map(|current| lost(&dropped, &current, context.recovery.forced_from.get()))
+        .unwrap_or_default();
     if lost.is_empty() {
         return;
     }

@@ -5,8 +5,8 @@
 //!
 //! 1. When a proxy starts for the first time, or with other addresses, placement's group records it before it appears in the list. Every
 //!    later leader starts with that record.
-//! 2. It leaves the list when it shuts down, is removed, or has been unresponsive for [`FORGOTTEN`]. Proxies of servers never leave it by
-//!    themselves, because placement's group depends on these servers.
+//! 2. A proxy leaves the list when it shuts down, is removed, or has been unresponsive for [`FORGOTTEN`]. Proxies of servers never leave
+//!    by themselves, because placement's group depends on these servers.
 //! 3. Members that have been added but not started are in the list as well. They come from the member list
 //!    (`crate::context::member_list`).
 //!
@@ -115,7 +115,7 @@ fn respond(context: &PlacementContext, term: Term, process: &ProcessRef<'_>) -> 
         && leader_cache.liveness.proxy_unresponsive_for(context.member, now) < PROXY_DOWN;
     let leader_member = if serves { context.member } else { advertised_leader(context.member, &up) };
     let (members, alarms, closed_by, is_migration) = context.replica.read(|state| {
-        let members = with_member_list(state.member_list(), members, context.has_peer_tls);
+        let members = with_member_list(state.member_list(), members, context.config.has_peer_tls);
         (members, state.listed_alarms(), state.closed_by(), crate::state::backup_state::is_migrating(state))
     });
     let full = context

@@ -14,8 +14,7 @@ use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::MemberList;
 use tokio::time::{Instant, timeout};
 
-use crate::context::PlacementContext;
-use crate::context::member_list;
+use crate::context::{PlacementContext, member_list};
 use crate::regions::dispatch::OperatorDispatcher;
 use crate::state::PlacementState;
 

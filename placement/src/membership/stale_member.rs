@@ -1,9 +1,10 @@
 //! How a member learns that placement's group was recovered without its copy, and what it does then (rule G3).
 //!
-//! 1. It asks the members that it does not hear, and a leader also asks the stores that are unresponsive. A healthy cluster asks nobody.
-//!    Its own store and proxy tell it too. A heartbeat only prompts a question.
-//! 2. From then on it neither votes nor leads, but keeps its copy: the recovered placement may be lost again.
-//! 3. If the leader of that placement takes it back, it ends its peer, and joins like any member without one. Otherwise its process ends.
+//! 1. The member asks the members that it does not hear, and a leader also asks the stores that are unresponsive. A healthy cluster asks
+//!    nobody. The store and proxy of its process report a recovery too. A heartbeat only prompts a question.
+//! 2. From then on the member neither votes nor leads, but keeps its copy: the recovered placement may be lost again.
+//! 3. If the leader of that placement takes the member back, the member ends its peer, and joins like any member without one. Otherwise its
+//!    process ends.
 //!
 //! Nobody asks a server that was given up. If that one is recovered too, it finds this out by asking, and ends.
 
@@ -19,9 +20,8 @@ use braid_world::backoff::Backoff;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::{InboundFilter, JOIN_PAUSE, ask_leader, is_removed, others};
-use crate::context::PlacementContext;
-use crate::context::member_list;
+use super::{InboundFilter, JOIN_PAUSE, Participation, ask_leader, note_removal};
+use crate::context::{PlacementContext, member_list};
 use crate::state::StoreRecord;
 use crate::state::state_machine::REGION;
 
@@ -32,9 +32,9 @@ const LEFT_BEHIND: &str = "the placement group was recovered without this member
     --force-new-cluster";
 const GIVEN_UP: &str = "this server was permanently removed by a placement group that is still running, so its own recovery is invalid: \
     export what you need with `braid admin recover --export`, and add it with an empty data directory";
-/// How long it looks for the leader of the recovered placement.
+/// How long a member looks for the leader of the recovered placement.
 const FIND_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause between two rounds of questions. It grows while the same ones stay silent.
+/// Pause between two rounds of questions. The pause grows while the same processes stay unresponsive.
 const BACKOFF: Backoff = Backoff::from_millis(1_000, 4_000);
 
 /// Resolves when the member is outdated.
@@ -68,7 +68,7 @@ pub(super) async fn wait_until_outdated(context: &PlacementContext) {
 fn unheard(context: &PlacementContext) -> Vec<u64> {
     let Some(handle) = context.peer() else { return Vec::new() };
     if !context.hears_leader() {
-        return others(context).into_iter().map(|member| member.id).collect();
+        return context.other_members().into_iter().map(|member| member.id).collect();
     }
     let down = handle.report().unwrap_or_default().down_peers;
     handle.region().peers.iter().filter(|peer| down.contains(&peer.id)).map(|peer| peer.store_id).collect()
@@ -76,7 +76,7 @@ fn unheard(context: &PlacementContext) -> Vec<u64> {
 
 /// Asks the stores that do not report to the leader of `term`, for as long as it is polled. After two recoveries, neither placement may
 /// have a member that knows the other.
-pub async fn probe_stores(context: &PlacementContext, term: Term) {
+pub async fn probe_stores(context: &PlacementContext, participation: &Participation, term: Term) {
     let mut backoff = BACKOFF;
     loop {
         sleep(backoff.advance()).await;
@@ -90,7 +90,7 @@ pub async fn probe_stores(context: &PlacementContext, term: Term) {
         let answers =
             join_all(silent.iter().map(|store| context.orders.ping(store, plus_round_trips(BACKOFF.pause())))).await;
         if answers.iter().flatten().any(|says| has_given_up(says, context)) {
-            context.left_behind.send_replace(Some(GIVEN_UP));
+            participation.left_behind.send_replace(Some(GIVEN_UP));
         }
     }
 }
@@ -103,7 +103,7 @@ pub async fn confirm(context: &PlacementContext, store: StoreId, claimed: Genera
     }
 }
 
-/// Whether the member that `says` this belongs to an older placement that works, and has given up this server. It will not give way.
+/// Whether the member that `says` this belongs to an older placement that works, and has given up this server. That placement stays.
 fn has_given_up(says: &MemberResponse, context: &PlacementContext) -> bool {
     let works = says.takes_part && says.has_leader && Generation(says.generation) < context.generation();
     works
@@ -115,22 +115,27 @@ fn has_given_up(says: &MemberResponse, context: &PlacementContext) -> bool {
 }
 
 /// Returns when the member is no longer outdated: its peer has ended, or it has been recovered itself.
-pub(super) async fn retire_peer(context: &PlacementContext, host: &Host, gate: &InboundFilter) {
+pub(super) async fn retire_peer(
+    context: &PlacementContext,
+    host: &Host,
+    gate: &InboundFilter,
+    participation: &Participation,
+) {
     tracing::warn!("the placement group was recovered without this member, which has stopped using its stale replica");
     gate.admit_only(0);
     let mut answered = Instant::now();
     while let Some(handle) = context.peer().filter(|_| context.is_outdated()) {
         let epoch = handle.region().region_epoch();
-        let makes_up = *context.has_lost_entries.borrow() && handle.region().peers.len() == 1;
-        if makes_up || context.is_forced.load(Ordering::Relaxed) {
+        let makes_up = *context.recovery.has_lost_entries.borrow() && handle.region().peers.len() == 1;
+        if makes_up || context.recovery.is_forced.load(Ordering::Relaxed) {
             answered = Instant::now();
         } else if context.is_outdated() {
             context.sequencer.step_down(handle.term(), String::new());
             // Once it leads, it has applied its whole log, which may have a recovery of its own.
-            let knows_nobody = others(context).is_empty() && context.leads(handle.term());
+            let knows_nobody = context.other_members().is_empty() && context.leads(handle.term());
             match ask_leader(context, 0).await {
                 Some(answer) if answer.removed => {
-                    is_removed(context).await;
+                    note_removal(participation).await;
                     answered = Instant::now();
                 }
                 // Otherwise this copy has been through a recovery that the other has not, and is ahead of it in terms and peer ids.
@@ -138,7 +143,7 @@ pub(super) async fn retire_peer(context: &PlacementContext, host: &Host, gate: &
                     host.destroy_peer(REGION, PeerId(handle.peer().id), epoch);
                 }
                 _ if knows_nobody || answered.elapsed() > plus_elections(FIND_LEADER_TIMEOUT) => {
-                    context.left_behind.send_replace(Some(LEFT_BEHIND));
+                    participation.left_behind.send_replace(Some(LEFT_BEHIND));
                 }
                 _ => {}
             }

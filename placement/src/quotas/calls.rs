@@ -4,11 +4,9 @@ use braid_control::pb::placement_command::Op;
 use braid_control::pb::{QuotaLimit, QuotaListResponse, SetQuotas};
 use braid_proto::id::Term;
 
-use crate::context::PlacementContext;
 use crate::context::event_log::admin_changes;
-use crate::context::{AdminFailure, not_committed};
-use crate::quotas::quota_monitor;
-use crate::quotas::settings;
+use crate::context::{AdminFailure, PlacementContext, not_committed};
+use crate::quotas::{quota_monitor, settings};
 
 /// The response without its header.
 pub fn list(context: &PlacementContext, term: Term) -> QuotaListResponse {

@@ -16,8 +16,7 @@ use braid_proto::pb::Region;
 use tokio::time::Instant;
 
 use super::texts;
-use crate::context::{AdminFailure, not_committed};
-use crate::context::{LeaderCache, PlacementContext};
+use crate::context::{AdminFailure, LeaderCache, PlacementContext, not_committed};
 use crate::regions::dispatch::id_pool;
 
 mod operation;

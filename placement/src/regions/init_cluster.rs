@@ -25,7 +25,6 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::context::{CommitError, PlacementContext};
-use crate::membership::fetch_all_statuses;
 use crate::regions::bootstrap::{self, BootstrapPlan};
 use crate::state::StoreRecord;
 
@@ -68,9 +67,9 @@ async fn step(context: &PlacementContext, term: Term, waited: Duration) -> Resul
     match (founded, begun, started) {
         (false, _, _) => {
             let is_known = |id| id == context.member || context.member_reports.get(id).is_some();
-            if !context.founders.iter().all(|founder| is_known(founder.id)) {
-                // The version depends on their releases. They have all answered before, unless this member has restarted since.
-                fetch_all_statuses(context).await;
+            if !context.config.founders.iter().all(|founder| is_known(founder.id)) {
+                // The version depends on the founders' releases. All founders have answered before, unless this member has restarted since.
+                context.fetch_all_statuses().await;
             }
             let paused = context.setup.paused.clone();
             let found = FoundCluster {
@@ -91,7 +90,7 @@ async fn step(context: &PlacementContext, term: Term, waited: Duration) -> Resul
 pub fn waiting_for(context: &PlacementContext, term: Term) -> String {
     let (begun, started) = context.replica.read(|state| (state.first_regions().len(), state.regions_started()));
     match (begun, started) {
-        (0, _) => format!("{} of {} stores have joined", stores_up(context, term).len(), context.plan.replicas),
+        (0, _) => format!("{} of {} stores have joined", stores_up(context, term).len(), context.config.plan.replicas),
         (_, true) => String::new(),
         (regions, false) => match leaderless(context, term).len() {
             0 => String::new(),
@@ -108,7 +107,8 @@ async fn begin_regions(context: &PlacementContext, term: Term, waited: Duration)
     }
     keep_replicas(context, term).await?;
     let first_id = context.allocate(term, bootstrap::ids_needed(&plan)).await?;
-    let own = stores.iter().find(|store| store.peer_addr == context.plan.own_addr).map(|store| StoreId(store.id));
+    let own =
+        stores.iter().find(|store| store.peer_addr == context.config.plan.own_addr).map(|store| StoreId(store.id));
     let (view, config) = scheduler_view(context, term, &stores);
     let regions = bootstrap::first_regions(&plan, view, &config, own, first_id);
     tracing::info!(
@@ -128,7 +128,7 @@ async fn begin_regions(context: &PlacementContext, term: Term, waited: Duration)
 /// The plan after the leader has `waited` this long, with `stores` up. At first it is the whole one. Later, the default number of replicas
 /// is enough, or more if there are stores for them.
 fn plan_after(context: &PlacementContext, stores: usize, waited: Duration) -> BootstrapPlan {
-    let (plan, setup) = (&context.plan, &context.setup);
+    let (plan, setup) = (&context.config.plan, &context.setup);
     let replicas = match waited < setup.stores_wait_max {
         true => plan.replicas,
         false => plan.replicas.min(stores.max(setup.defaults.config.replicas)),
@@ -139,14 +139,14 @@ fn plan_after(context: &PlacementContext, stores: usize, waited: Duration) -> Bo
 /// Makes the plan's number of replicas a setting of the cluster if it is more than the default. A setting that is there already stays.
 async fn keep_replicas(context: &PlacementContext, term: Term) -> Result<(), CommitError> {
     // The leader's own default may already be this number, because it has the flag.
-    if context.plan.replicas <= PlannerConfig::default().replicas {
+    if context.config.plan.replicas <= PlannerConfig::default().replicas {
         return Ok(());
     }
     let turn = context.lock_changes().await.map_err(CommitError::Refused)?;
     if context.replica.read(|state| state.scheduling().settings.contains_key(REPLICAS)) {
         return Ok(());
     }
-    let settings = HashMap::from([(REPLICAS.to_owned(), context.plan.replicas.to_string())]);
+    let settings = HashMap::from([(REPLICAS.to_owned(), context.config.plan.replicas.to_string())]);
     let set = SetScheduling { settings, ..SetScheduling::default() };
     context.commit_locked(turn, term, Op::SetScheduling(set)).await.map(drop)
 }
@@ -158,7 +158,7 @@ fn scheduler_view(context: &PlacementContext, term: Term, stores: &[Store]) -> (
     let leader_cache = context.leader_cache(term);
     let settings = leader_cache.dispatch.settings();
     let mut view = RegionMap::new(settings.location_labels.clone());
-    view.set_replicas(context.plan.replicas);
+    view.set_replicas(context.config.plan.replicas);
     for record in records {
         let id = StoreId(record.store.id);
         view.put_store(id, leader_cache.dispatch.location_of(&record), record.weight);

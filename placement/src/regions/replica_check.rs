@@ -1,6 +1,6 @@
 //! Compares the replicas of all regions in the background, while this member leads.
 //!
-//! 1. When a pass is due ([`crate::regions::replica_check::schedule`]), it goes through the keys in order. Its place is a key, so splits and merges make it
+//! 1. When a pass is due ([`schedule`]), the pass goes through the keys in order. Its place is a key, so splits and merges make it
 //!    miss nothing.
 //!    The next leader continues from there ([`crate::context::event_log`]).
 //! 2. Regions are compared in small pieces ([`compare`]), at a limited rate that lets the pass end within its period ([`throttle`]).
@@ -67,7 +67,7 @@ async fn make_passes(comparer: &ReplicaComparer<'_>) {
         sleep(TICK).await;
         let (check, now_ms) = (event_log.check(), world::unix_ms());
         let occasions = CheckTriggers {
-            opened_ms: comparer.context.opened_ms,
+            opened_ms: comparer.context.config.opened_ms,
             started_ms: event_log.last(Kind::StoreRestarted).map(|event| event.at_ms),
             compacted_ms: event_log.last(Kind::Compaction).map(|event| event.at_ms),
         };

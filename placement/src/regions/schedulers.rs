@@ -11,10 +11,8 @@ use braid_planner::{Planner, SchedulerKind, SchedulerSettings, settings};
 use braid_proto::id::{RegionId, Term};
 
 use super::texts;
-use crate::context::PlacementContext;
 use crate::context::event_log::admin_changes;
-use crate::context::member_list;
-use crate::context::{AdminFailure, not_committed};
+use crate::context::{AdminFailure, PlacementContext, member_list, not_committed};
 use crate::quotas;
 
 pub mod findings;

@@ -16,7 +16,8 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use crate::context::PlacementContext;
-use crate::diagnostics::{health, insight};
+use crate::diagnostics::health;
+use crate::diagnostics::insight::{self, InsightService};
 use crate::membership::{members, tolerance};
 use crate::regions::{calls as regions, schedulers};
 use crate::{quotas, unsafe_recovery, upgrade};
@@ -31,13 +32,8 @@ mod stores;
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub struct AdminService {
-    context: Arc<PlacementContext>,
-}
-
-impl AdminService {
-    pub fn new(context: Arc<PlacementContext>) -> Self {
-        Self { context }
-    }
+    pub context: Arc<PlacementContext>,
+    pub insight: Arc<InsightService>,
 }
 
 /// Asks `leader` for the cluster's health. `None`: no answer. The call names the cluster, so it is not passed on again.
@@ -63,12 +59,12 @@ macro_rules! answer {
     }};
 }
 
-/// The same for a question about the last hour.
+/// Responds with the leader's answer to a question about the last hour.
 macro_rules! recent {
     ($self:ident, $response:ident, $question:expr) => {{
         let (header, term) = $self.context.header();
         let found = match term {
-            Some(term) => insight::query_view(&$self.context, term, $question).await?,
+            Some(term) => insight::query_view(&$self.insight, term, $question).await?,
             None => $response::default(),
         };
         Ok(Response::new($response { header: Some(header), ..found }))
@@ -220,7 +216,7 @@ impl Admin for AdminService {
         let (context, asked) = (&*self.context, Instant::now());
         let members = members::list_when_led(context).await;
         let guards = health::access_lists::fetch(context, &members).await;
-        let recent = health::fetch_recent(&self.context).await?;
+        let recent = health::fetch_recent(&self.insight).await?;
         let (header, term) = context.header();
         let Some(term) = term else {
             let Some(leader) = members.iter().find(|member| member.leads) else {

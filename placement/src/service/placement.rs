@@ -24,14 +24,12 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::compaction::{self, CompactionFailure};
-use crate::context::PlacementContext;
+use crate::context::{NO_MAJORITY, PlacementContext};
 use crate::diagnostics::event_recorder::observe;
-use crate::membership::proxies;
-use crate::membership::stale_member;
+use crate::membership::{proxies, stale_member};
 use crate::regions::init_cluster;
-use crate::state::backup_state;
 use crate::state::state_machine::ProposeError;
-use crate::state::{PlacementApplyResult, StoreRecord};
+use crate::state::{PlacementApplyResult, PlacementState, StoreRecord, backup_state};
 use crate::stores::lease_memory::LeaseMemory;
 use crate::stores::liveness::{HeartbeatOutcome, IncarnationVerdict};
 use crate::stores::release_reports::{ProxyCredential, ReleaseReport};
@@ -48,12 +46,10 @@ const NAME_CONFLICT_GRACE: Duration = Duration::from_millis(1_500);
 const SAME_NAME_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Why a store has to register again, with another member.
 const LEADER_CHANGED: &str = "the placement leader has changed";
-/// Why a store has to register again, later.
-const NO_MAJORITY: &str = "the placement group has not responded in time; is a majority of its members up?";
 
-/// Also implements the `Users`, `BackupState`, `Comparison` and `Insight` services.
+/// Registers stores, and answers heartbeats, requests for routes, and compactions.
 pub struct PlacementService {
-    pub context: Arc<PlacementContext>,
+    context: Arc<PlacementContext>,
 }
 
 impl PlacementService {
@@ -373,7 +369,8 @@ impl PlacementService {
         answer.quotas = beat.quotas.take().map(|report| leader_cache.quotas.on_store_report(id, report, now));
         answer.gone = leader_cache.dispatch.on_region_reports(beat);
         answer.doubted = leader_cache.dispatch.suspected_merged();
-        answer.are_leases_full = LeaseMemory::of_fullest_store(&leader_cache).is_some_and(|memory| memory.is_full());
+        answer.are_leases_full = LeaseMemory::of_fullest_store(leader_cache.map(), &leader_cache.liveness)
+            .is_some_and(|memory| memory.is_full());
         answer.move_bytes_per_second = leader_cache.dispatch.move_rate();
         if leader_cache.dispatch.has_orders() {
             self.context.work.notify_one();
@@ -603,19 +600,9 @@ pub fn status(context: &PlacementContext) -> StatusResponse {
         Some(why) => why.clone(),
         None => init_cluster::waiting_for(context, term),
     };
-    answer_status(header, term, context, &sequencer, waiting_for)
-}
-
-fn answer_status(
-    header: PlacementHeader,
-    term: Term,
-    context: &PlacementContext,
-    sequencer: &crate::sequencer::SequencerStatus,
-    waiting_for: String,
-) -> StatusResponse {
     StatusResponse {
         header: Some(header),
-        bootstrapped: context.replica.read(crate::state::PlacementState::regions_started),
+        bootstrapped: context.replica.read(PlacementState::regions_started),
         leader_member: context.member,
         leader_name: context
             .members()
@@ -629,7 +616,7 @@ fn answer_status(
         window_end: sequencer.window_end.0,
         sequencer_epoch: sequencer.epoch.0,
         compacted: context.replica.read(|state| state.marks().boundary()),
-        compacted_before: context.replica.read(crate::state::PlacementState::compacted_before),
+        compacted_before: context.replica.read(PlacementState::compacted_before),
         waiting_for,
     }
 }

@@ -1,6 +1,6 @@
 //! The list of members of placement's group, once it has been changed, the alarms raised by clients, and what has closed the cluster.
 //!
-//! The leader replaces the list as a whole. It is the only one to change it, one change at a time (`crate::context::member_list`).
+//! The leader replaces the list as a whole. It is the only one to change it, one change at a time (`context::member_list`).
 
 use braid_control::alarm::{self, UNFINISHED_MOVE};
 use braid_proto::pb::{ClosedBy, ListedMember, MemberList, RaisedAlarm};

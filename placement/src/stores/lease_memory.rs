@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use braid_planner::RegionMap;
 use braid_proto::id::StoreId;
 use braid_proto::key::all_leases;
 
-use crate::context::LeaderCache;
+use super::liveness::LivenessTracker;
 
 pub struct LeaseMemory {
     pub store: StoreId,
@@ -15,16 +16,17 @@ pub struct LeaseMemory {
 }
 
 impl LeaseMemory {
-    /// Of the store whose leases take the largest part of its limit. Stores that have reported no limit to this leader are left out.
-    pub fn of_fullest_store(leader_cache: &LeaderCache) -> Option<Self> {
+    /// The lease memory of the store whose leases take the largest part of its limit. Stores that have reported no limit to this leader are
+    /// left out.
+    pub fn of_fullest_store(map: &RegionMap, liveness: &LivenessTracker) -> Option<Self> {
         let mut sums = BTreeMap::<StoreId, u64>::new();
-        for region in leader_cache.map().overlapping(&all_leases()) {
+        for region in map.overlapping(&all_leases()) {
             region
                 .stores()
                 .for_each(|store| *sums.entry(store).or_default() += region.reported.lease_bytes.unwrap_or(0));
         }
         let with_limit = |(store, bytes)| {
-            let bytes_max = leader_cache.liveness.stats(store)?.lease_bytes_max;
+            let bytes_max = liveness.stats(store)?.lease_bytes_max;
             (bytes_max > 0).then_some(Self { store, bytes, bytes_max })
         };
         sums.into_iter().filter_map(with_limit).max_by_key(Self::percent)

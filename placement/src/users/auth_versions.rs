@@ -1,25 +1,38 @@
-//! Which version of users and roles each proxy uses, and how long a change waits for one that uses an older one.
+//! Which version of users and roles each proxy uses, and how long a change waits for a proxy that uses an older version.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use braid_control::pb::FollowUsersRequest;
+use braid_host::RECOVERY_JUMP;
 use braid_proto::id::Term;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::unsafe_recovery;
-
-/// How long after a proxy's last request the leader waits for it.
+/// How long after a proxy's last request the leader waits for that proxy.
 pub const WAIT: Duration = Duration::from_millis(3_100);
 /// How many proxies are remembered before those are removed whose time is over.
 const FOLLOWERS_KEPT: usize = 1_000;
 
-/// Wakes tasks that wait for changes of users and roles, or for requests of proxies.
+/// The proxies that follow users and roles. Proxies stop serving if they wait for this lock, so it is not part of the leader's memory.
+/// Callers that need both locks take this one last.
 #[derive(Debug, Default)]
-pub struct AuthNotifiers {
-    pub changed: watch::Sender<()>,
+pub struct Followers {
+    /// Wakes the tasks that wait for a proxy's next request.
     pub followed: watch::Sender<()>,
+    current: Mutex<(Term, AuthFollowers)>,
+}
+
+impl Followers {
+    /// What the leader of `term` knows. Everything from earlier terms is forgotten.
+    pub fn of(&self, term: Term) -> MappedMutexGuard<'_, AuthFollowers> {
+        let mut current = self.current.lock();
+        if current.0 < term {
+            *current = (term, AuthFollowers::new(term));
+        }
+        MutexGuard::map(current, |current| &mut current.1)
+    }
 }
 
 #[derive(Debug)]
@@ -30,7 +43,7 @@ struct AuthFollower {
 }
 
 /// Which version of users and roles each proxy uses, as far as this leader knows.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct AuthFollowers {
     /// Placement's group has continued from one member's copy at some time, so a proxy may know other changes by the same versions.
     forced: bool,
@@ -40,7 +53,7 @@ pub struct AuthFollowers {
 impl AuthFollowers {
     /// The leader of `term` starts to receive requests.
     pub fn new(term: Term) -> Self {
-        Self { forced: unsafe_recovery::has_lost_changes(term), known: BTreeMap::new() }
+        Self { forced: has_lost_changes(term), known: BTreeMap::new() }
     }
 
     /// Records a request. Returns the version from which the proxy needs only the changes; `None`: it needs everything. `newest` is the
@@ -72,6 +85,12 @@ impl AuthFollowers {
     pub fn has_requested(&self, member: u64, since: Instant) -> bool {
         self.known.values().any(|follower| follower.member == member && follower.until > since + WAIT)
     }
+}
+
+/// Whether placement's group has continued from one member's copy ([`crate::force_new_cluster`]) at some time before `term`, so that later
+/// changes may be lost. No group has as many elections.
+fn has_lost_changes(term: Term) -> bool {
+    term.0 > RECOVERY_JUMP
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! Every member answers, because the group may be unable to elect a leader until the caller has the credential.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use braid_common::peer_credential::{CallerProof, is_same_secret};
@@ -14,14 +15,17 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use crate::context::PlacementContext;
-use crate::service::PlacementService;
 use crate::stores::overview::address;
 
 /// Time limit for the call back.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
+pub struct CredentialService {
+    pub context: Arc<PlacementContext>,
+}
+
 #[tonic::async_trait]
-impl Credentials for PlacementService {
+impl Credentials for CredentialService {
     async fn fetch_credential(
         &self,
         request: Request<FetchCredentialRequest>,

@@ -1,5 +1,7 @@
 //! Lets proxies change users and roles, and follow the changes.
 
+use std::sync::Arc;
+
 use braid_auth::PAGE_BYTES;
 use braid_control::pb::users_server::Users;
 use braid_control::pb::{
@@ -9,11 +11,17 @@ use braid_control::pb::{
 use braid_proto::id::ClusterId;
 use tonic::{Request, Response, Status};
 
-use crate::service::PlacementService;
+use crate::context::PlacementContext;
+use crate::users::auth_versions::Followers;
 use crate::users::{self, AuthChangeError};
 
+pub struct UserService {
+    pub context: Arc<PlacementContext>,
+    pub followers: Arc<Followers>,
+}
+
 #[tonic::async_trait]
-impl Users for PlacementService {
+impl Users for UserService {
     async fn change_users(
         &self,
         request: Request<ChangeUsersRequest>,
@@ -24,7 +32,7 @@ impl Users for PlacementService {
         let (header, term) = self.context.confirmed_header().await;
         let mut answer = ChangeUsersResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
-        match users::change(&self.context, term, change).await {
+        match users::change(&self.context, &self.followers, term, change).await {
             Ok(()) => {}
             Err(AuthChangeError::Judged(error)) => answer.error = Some(error.into()),
             Err(AuthChangeError::NotYet(why)) => return Err(Status::failed_precondition(format!("braid: {why}"))),
@@ -44,7 +52,7 @@ impl Users for PlacementService {
             if request.at_once { self.context.confirmed_header().await } else { self.context.header() };
         check_cluster(request.cluster_id, self.context.cluster_id)?;
         let answer = match term {
-            Some(term) => users::follow(&self.context, term, &request).await,
+            Some(term) => users::follow(&self.context, &self.followers, term, &request).await,
             None => FollowUsersResponse::default(),
         };
         Ok(Response::new(FollowUsersResponse { header: Some(header), ..answer }))

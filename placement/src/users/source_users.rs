@@ -23,8 +23,8 @@ use braid_proto::id::Term;
 
 use super::{AuthChangeError, await_propagation, commit, proxies_know, random_key};
 use crate::context::PlacementContext;
-use crate::state::PlacementState;
-use crate::state::backup_state;
+use crate::state::{PlacementState, backup_state};
+use crate::users::auth_versions::Followers;
 use crate::users::peer_credential;
 
 /// Two heartbeats, with which stores hear that their peer ports require the credential.
@@ -33,6 +33,7 @@ const STORES_HEAR: Duration = Duration::from_secs(2);
 /// Copies the administrators in `root` if the caller, whose secret has the hash `secret_digest`, is the command that fills the cluster.
 pub async fn copy_administrators(
     context: &PlacementContext,
+    followers: &Followers,
     term: Term,
     secret_digest: &[u8],
     root: SourceRoot,
@@ -48,13 +49,18 @@ pub async fn copy_administrators(
         _ => Vec::new(),
     };
     for change in context.replica.read(decide) {
-        commit_locked(context, term, change).await?;
+        commit_locked(context, followers, term, change).await?;
     }
     Ok(())
 }
 
 /// Replaces all users and roles, unless the cluster has opened.
-pub async fn install(context: &PlacementContext, term: Term, users: UserChanges) -> Result<(), AuthChangeError> {
+pub async fn install(
+    context: &PlacementContext,
+    followers: &Followers,
+    term: Term,
+    users: UserChanges,
+) -> Result<(), AuthChangeError> {
     let _turn = context.lock_changes().await.map_err(AuthChangeError::NotDone)?;
     let (is_closed, is_due) = context.replica.read(|state| {
         let is_due = backup_state::unfinished(state).is_some_and(is_loaded);
@@ -62,13 +68,18 @@ pub async fn install(context: &PlacementContext, term: Term, users: UserChanges)
     });
     match (is_closed, is_due) {
         (false, _) => Ok(()),
-        (true, true) => commit_locked(context, term, Change::Replace(users)).await,
+        (true, true) => commit_locked(context, followers, term, Change::Replace(users)).await,
         (true, false) => Err(AuthChangeError::NotDone("placement has gone back to an earlier state".to_owned())),
     }
 }
 
 /// Commits `change` unless it changes nothing, and waits until it applies everywhere. The caller holds the lock for changes.
-async fn commit_locked(context: &PlacementContext, term: Term, change: Change) -> Result<(), AuthChangeError> {
+async fn commit_locked(
+    context: &PlacementContext,
+    followers: &Followers,
+    term: Term,
+    change: Change,
+) -> Result<(), AuthChangeError> {
     let mut users = context.replica.read(|state| state.users().clone());
     let was_enabled = users.is_enabled();
     if users.apply(change.clone()).map_err(AuthChangeError::Judged)?.is_empty() {
@@ -76,13 +87,13 @@ async fn commit_locked(context: &PlacementContext, term: Term, change: Change) -
     }
     let enables = users.is_enabled() && !was_enabled;
     if enables {
-        proxies_know(context, term).await?;
+        proxies_know(context, followers, term).await?;
         commit(context, term, Change::TokenKey(random_key())).await?;
         peer_credential::await_proxies(context, term).await.map_err(AuthChangeError::NotYet)?;
     }
     let version = commit(context, term, change).await?;
     if enables || was_enabled {
-        await_propagation(context, term, version).await;
+        await_propagation(followers, term, version).await;
     }
     // Every load waits for the lock, so no key arrives meanwhile.
     if enables && context.replica.read(|state| state.present_stores().count() > 1) {

@@ -7,13 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const CIRCLE_MAX: usize = 5;
+const CIRCLE_MAX: usize = 3;
+/// The crates that still have larger circles, each with its own limit. These limits only fall.
+const LARGER_CIRCLES: [(&str, usize); 4] = [("loadtest", 5), ("proxy", 5), ("store", 5), ("store/host", 5)];
 
 /// The modules that each module uses.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn no_circle_has_more_than_five_modules() {
+fn circles_of_modules_are_small() {
     let workspace = Path::new(&std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../..");
     let manifest = fs::read_to_string(workspace.join("Cargo.toml")).unwrap();
     let members = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
@@ -22,7 +24,8 @@ fn no_circle_has_more_than_five_modules() {
         let package = if member == "src" { "." } else { member };
         let graph = graph(&sources(&workspace.join(package).join("src"), Path::new("")));
         edges += graph.values().map(BTreeSet::len).sum::<usize>();
-        for circle in circles(&graph).into_iter().filter(|circle| circle.len() > CIRCLE_MAX) {
+        let limit = LARGER_CIRCLES.iter().find(|(name, _)| *name == member).map_or(CIRCLE_MAX, |(_, limit)| *limit);
+        for circle in circles(&graph).into_iter().filter(|circle| circle.len() > limit) {
             let uses = circle.iter().map(|module| format!("\n  {module} uses {:?}", &graph[module] & &circle));
             large.push(format!("{} modules of {member}:{}", circle.len(), uses.collect::<String>()));
         }

@@ -1,4 +1,4 @@
-//! Keeps the members' chronicles equal. A leader and a follower exchange everything when they meet; then the leader sends what changes.
+//! Keeps the members' event logs equal. A leader and a follower exchange everything when they meet; then the leader sends what changes.
 //! Nothing is sent while nothing happens.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::context::member_list::MemberConfig;
 
 /// The shortest pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// The longest one.
+/// The longest pause between two rounds.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a member has not answered.
 const RETRY: Backoff = Backoff::from_millis(1_000, 16_000);
@@ -25,7 +25,7 @@ pub struct EventLogReplicator(BTreeMap<u64, EventLogProgress>);
 
 #[derive(Clone, Copy, Default)]
 struct EventLogProgress {
-    /// The leader's versions that it has; `None` before the first exchange.
+    /// The leader's versions that the member has; `None` before the first exchange.
     versions: Option<(u64, u64)>,
     failures: u32,
     retry_at: Option<Instant>,
@@ -35,7 +35,7 @@ impl EventLogReplicator {
     /// Updates all copies once. The first call also fetches what the other members have.
     pub async fn update(&mut self, context: &PlacementContext) {
         let mut updates = Vec::new();
-        for member in context.members().into_iter().filter(|member| member.id != context.member) {
+        for member in context.other_members() {
             let copy = self.0.get(&member.id).copied().unwrap_or_default();
             updates.push(async move { (member.id, copy.update(context, &member).await) });
         }
@@ -70,7 +70,7 @@ impl EventLogProgress {
     }
 }
 
-/// Fetches the chronicle of `leader`, which does not know whether this member has restarted. Never returns.
+/// Fetches the event log of `leader`, which does not know whether this member has restarted. Never returns.
 pub async fn follow(context: &PlacementContext, leader: Option<u64>) {
     if let Some(leader) = leader.filter(|leader| *leader != context.member) {
         for failures in 0..u32::MAX {
@@ -86,7 +86,7 @@ pub async fn follow(context: &PlacementContext, leader: Option<u64>) {
     std::future::pending().await
 }
 
-/// Sends `member` the events after `version`. Without one, both send everything. Returns whether it has answered.
+/// Sends `member` the events after `version`. Without one, both send everything. Returns whether the member has answered.
 async fn exchange(context: &PlacementContext, member: &MemberConfig, version: Option<u64>) -> bool {
     let ours = context.event_log.copy_after(version.unwrap_or(0));
     let ours = EventLogCopy { cluster_id: context.cluster_id.0, wants_all: version.is_none(), ..ours };

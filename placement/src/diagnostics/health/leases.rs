@@ -8,7 +8,7 @@ use crate::stores::lease_memory::LeaseMemory;
 const NEARLY_FULL_PERCENT: u64 = 80;
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {
-    let fullest = LeaseMemory::of_fullest_store(cluster_view.leader_cache);
+    let fullest = LeaseMemory::of_fullest_store(cluster_view.map(), &cluster_view.leader_cache.liveness);
     let Some(memory) = fullest.filter(|memory| memory.percent() >= NEARLY_FULL_PERCENT) else { return };
     let (severity, tense) =
         if memory.is_full() { (FindingSeverity::Error, "are") } else { (FindingSeverity::Warning, "will soon be") };

@@ -220,11 +220,11 @@ async fn nothing_is_compacted_by_itself_while_changes_are_refused() {
 async fn history_hold_reaches_a_store_that_joins_later() {
     let mut group = Group::start(1).await;
     let hold = HoldHistoryRequest { revision: 1 };
-    group.leader().await.service().hold_history(Request::new(hold)).await.expect("it is committed");
+    group.leader().await.backup_service().hold_history(Request::new(hold)).await.expect("it is committed");
     let change = Some(destination_hold_request::Change::Saved(2));
     let hold =
         DestinationHoldRequest { destination: "bucket".to_owned(), change, ttl_ms: 3_600_000, ..Default::default() };
-    group.leader().await.service().hold_for_destination(Request::new(hold)).await.expect("it is committed");
+    group.leader().await.backup_service().hold_for_destination(Request::new(hold)).await.expect("it is committed");
     group.register(newcomer("s1")).await;
     let beat = StoreHeartbeatRequest { cluster_id: CLUSTER.0, store_id: 1, incarnation: 1, ..Default::default() };
     assert_eq!(group.beat(beat).await.held.map(|held| (held.active, held.interrupted)), Some((Some(1), Some(2))));

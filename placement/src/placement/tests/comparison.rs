@@ -16,7 +16,7 @@ impl World {
     async fn compare(&self, region_id: u64, timeout: Duration) -> RegionCheckResponse {
         let answer = self.group.ask(async |leader| {
             let request = CompareReplicasRequest { region_id, patience_ms: timeout.as_millis() as u64 };
-            let service = PlacementService::new(Arc::clone(&leader.context));
+            let service = ComparisonService { context: Arc::clone(&leader.context) };
             let answer = service.compare_replicas(Request::new(request)).await.expect("answered").into_inner();
             (answer.header, answer.check)
         });

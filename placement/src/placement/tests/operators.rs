@@ -24,7 +24,7 @@ async fn running() -> (Group, AdminService, [u64; 3]) {
         leader.status().await.bootstrapped.then_some(())
     };
     eventually("the cluster has started", begun).await;
-    let admin = AdminService::new(Arc::clone(&leader.context));
+    let admin = leader.admin_service();
     (group, admin, ids)
 }
 

@@ -58,7 +58,7 @@ impl Group {
     /// Reports the last two steps of a separate proxy with eight cores.
     async fn report_vitals(&self, member_id: u64, figures: [StoreFigures; 2]) {
         let leader = self.leader().await;
-        leader.context.last_hour.with(leader.context.leader_term().expect("it leads"), |view, now_ms| {
+        leader.insight.last_hour.with(leader.context.leader_term().expect("it leads"), |view, now_ms| {
             let step = |(number, figures): (u64, StoreFigures)| {
                 let vitals = Some(StoreVitals { figures: Some(figures), cpu_percent_limit: 800, ..Default::default() });
                 let process = Some(ProcessVitals { role: "proxy".to_owned(), name: String::new(), vitals });
@@ -82,7 +82,7 @@ impl Group {
 }
 
 async fn health(member: &PlacementDriver) -> HealthResponse {
-    let admin = AdminService::new(Arc::clone(&member.context));
+    let admin = member.admin_service();
     admin.health(Request::new(HealthRequest {})).await.expect("answered").into_inner()
 }
 
@@ -259,7 +259,7 @@ async fn health_knows_broken_invariants_and_watches_that_wait() {
     let failing = announced("/three", Duration::ZERO);
     for report in [backup("s3://one", 420_000), backup("/two", 20_000), failing] {
         let request = DestinationHoldRequest { change: Some(HoldChange::Report(report)), ..Default::default() };
-        group.leader().await.service().hold_for_destination(Request::new(request)).await.expect("it is stored");
+        group.leader().await.backup_service().hold_for_destination(Request::new(request)).await.expect("it is stored");
     }
     let found = findings().await;
     assert_eq!(about(&found, "\"s3://one\" is 7 min behind"), 1, "{found:?}");

@@ -107,7 +107,7 @@ impl World {
     }
 
     pub async fn admin(&self) -> AdminService {
-        AdminService::new(Arc::clone(&self.group.leader().await.context))
+        self.group.leader().await.admin_service()
     }
 
     pub async fn balance(&self) -> BalanceResponse {

@@ -104,7 +104,7 @@ impl Upgrade {
     }
 
     async fn admin(&self) -> AdminService {
-        AdminService::new(Arc::clone(&self.group.leader().await.context))
+        self.group.leader().await.admin_service()
     }
 
     async fn status(&self) -> UpgradeStatus {

@@ -17,17 +17,16 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::*;
-use crate::service::PlacementService;
 use crate::stores::liveness::{LivenessTracker, PROXY_DOWN};
 
 async fn change(leader: &PlacementDriver, change: Change) -> Result<ChangeUsersResponse, Status> {
-    let service = PlacementService::new(Arc::clone(&leader.context));
+    let service = leader.user_service();
     let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
     service.change_users(Request::new(request)).await.map(Response::into_inner)
 }
 
 async fn follow(leader: &PlacementDriver, version: Option<u64>) -> FollowUsersResponse {
-    let service = PlacementService::new(Arc::clone(&leader.context));
+    let service = leader.user_service();
     let request = FollowUsersRequest { cluster_id: CLUSTER.0, member_id: 1, life: 7, version, ..Default::default() };
     service.follow_users(Request::new(request)).await.expect("answered").into_inner()
 }
@@ -84,7 +83,7 @@ async fn auth_change_rejected_as_duplicate_applies_everywhere() {
     let add = async || {
         let answer = change(leader, role("one")).await.expect("answered");
         let version = leader.context.replica.read(|state| state.users().version());
-        (answer.error.is_some(), crate::users::behind(&leader.context, term, version))
+        (answer.error.is_some(), leader.followers.of(term).behind(version, Instant::now()))
     };
     let (one, other) = tokio::join!(add(), add());
     assert_ne!(one.0, other.0, "there can be only one such role");

@@ -1,5 +1,6 @@
 //! Compares replicas when a proxy asks for it on behalf of an administrator.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use braid_control::pb::comparison_server::Comparison;
@@ -8,14 +9,18 @@ use braid_proto::id::RegionId;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use crate::context::PlacementContext;
 use crate::regions::replica_check::on_request;
-use crate::service::PlacementService;
 
 /// The longest time that a request can ask for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 
+pub struct ComparisonService {
+    pub context: Arc<PlacementContext>,
+}
+
 #[tonic::async_trait]
-impl Comparison for PlacementService {
+impl Comparison for ComparisonService {
     async fn compare_replicas(
         &self,
         request: Request<CompareReplicasRequest>,

@@ -9,8 +9,7 @@ use braid_planner::{Operator, PlanOrigin, SchedulerKind, StoreAvailability};
 use braid_proto::id::Term;
 use braid_world::world;
 
-use crate::context::AdminFailure;
-use crate::context::PlacementContext;
+use crate::context::{AdminFailure, PlacementContext};
 use crate::membership::growth::{self, GrowthObstacle};
 use crate::membership::tolerance;
 use crate::regions::dispatch::OperatorDispatcher;

@@ -8,8 +8,7 @@ use braid_proto::id::{StoreId, Term};
 use tokio::time::sleep;
 
 use super::{planned_copies, stores};
-use crate::context::AdminFailure;
-use crate::context::{LeaderCache, PlacementContext};
+use crate::context::{AdminFailure, LeaderCache, PlacementContext};
 use crate::membership::members;
 use crate::regions::{calls as regions, schedulers};
 

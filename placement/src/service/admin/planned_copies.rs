@@ -13,8 +13,7 @@ use braid_proto::pb::StoreStats;
 use braid_proto::text::counted;
 
 use super::balance;
-use crate::context::AdminFailure;
-use crate::context::{LeaderCache, PlacementContext};
+use crate::context::{AdminFailure, LeaderCache, PlacementContext};
 use crate::membership::growth::REPLICAS_OF_THREE;
 use crate::stores::room;
 

@@ -15,8 +15,7 @@ use braid_proto::text::counted;
 use tokio::time::Instant;
 
 use crate::context::event_log::admin_changes;
-use crate::context::{AdminFailure, not_committed};
-use crate::context::{LeaderCache, PlacementContext};
+use crate::context::{AdminFailure, LeaderCache, PlacementContext, not_committed};
 use crate::membership;
 use crate::regions::dispatch::RemovalBlocker;
 use crate::regions::texts::{self, drain_waits};
