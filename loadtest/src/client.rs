@@ -249,7 +249,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_connection_is_known_not_to_have_sent_anything() {
-        let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let closed = braid_scripts::ports::closed_address();
         let address: EndpointAddress = closed.to_string().parse().unwrap();
         let status = address.connect_lazy().put(PutRequest::default()).await.unwrap_err();
         assert_eq!(WriteFailure::of(&status), WriteFailure::NotSent, "{status:?}");

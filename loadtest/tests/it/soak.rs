@@ -75,7 +75,7 @@ async fn a_repeated_put_is_found() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_move_on_from_an_endpoint_that_is_gone() {
     let server = MemoryServer::start(|_| PutFault::None).await;
-    let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let gone = braid_scripts::ports::closed_address();
     let endpoints = vec![gone.to_string().parse().unwrap(), server.address.clone()];
     let mut writer = SteadyWriter::start(plan(endpoints)).await.unwrap();
     writer.acked_more(200, LONG).await.unwrap();

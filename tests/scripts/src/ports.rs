@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr as UnixAddress, UnixDatagram};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,6 +40,15 @@ pub fn free_port() -> io::Result<u16> {
         }
     }
     Err(io::Error::new(io::ErrorKind::AddrInUse, format!("no free port between {} and {}", PORTS.start, PORTS.end)))
+}
+
+/// An address that refuses connections. A port that the kernel has just assigned and freed would not do: the kernel may assign it to the
+/// listener of another test next.
+///
+/// # Panics
+/// If no port is free.
+pub fn closed_address() -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], free_port().expect("a free port")))
 }
 
 #[cfg(test)]

@@ -160,9 +160,9 @@ const LONG: Duration = Duration::from_secs(20);
 const SHORT: Duration = BACKOFF.pause().saturating_mul(1 + 2 + 4 + 8);
 
 /// An address where nobody listens.
-async fn nowhere() -> String {
+fn nowhere() -> String {
     braid_test_clock::ignore_stalls();
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
+    braid_scripts::ports::closed_address().to_string()
 }
 
 #[tokio::test]
@@ -199,7 +199,7 @@ async fn members_that_are_dead_or_know_nothing_are_passed_over() {
     let (_, clueless) = Member::start(|| refuses("")).await;
     let (starting, starting_address) = Member::start(|| Some(Err(Status::unavailable("starting")))).await;
     let (leader, address) = Member::start(leads).await;
-    let client = PlacementClient::new(vec![nowhere().await, clueless, starting_address, address]);
+    let client = PlacementClient::new(vec![nowhere(), clueless, starting_address, address]);
     client.get_status(Default::default(), within(LONG)).await.unwrap();
     assert_eq!((starting.calls(), leader.calls()), (1, 1));
 }
@@ -273,7 +273,7 @@ async fn only_the_leader_decides_that_placement_does_not_know_users() {
 
 #[tokio::test]
 async fn at_the_deadline_the_error_says_who_was_asked_and_what_was_wrong() {
-    let address = nowhere().await;
+    let address = nowhere();
     let client = PlacementClient::new(vec![address.clone()]);
     let error = client.get_status(Default::default(), within(SHORT)).await.unwrap_err();
     let text = error.to_string();

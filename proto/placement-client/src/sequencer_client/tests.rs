@@ -337,9 +337,15 @@ async fn past_the_deadline_callers_are_told_and_the_next_request_has_its_own_ans
 
 #[tokio::test]
 async fn nobody_there_is_an_error_in_time() {
-    // A port that was free a moment ago.
-    let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-    let revision_client = client(&[&address], None, Duration::from_millis(300));
+    let address = braid_scripts::ports::closed_address().to_string();
+    braid_test_clock::ignore_stalls();
+    // The error names the last attempt, which must end because it is refused, however long that takes.
+    let config = RevisionClientConfig {
+        request_timeout: Duration::from_millis(300),
+        response_timeout: WAIT_TIMEOUT,
+        ..RevisionClientConfig::new(77, 9)
+    };
+    let revision_client = RevisionClient::start(config, Arc::new(PlacementClient::new(vec![address.clone()])), None);
     match answer_to(ask(&revision_client, 1)).await {
         Err(RevisionRequestError::TimedOut(why)) => assert!(why.contains(&address) && why.contains("refused"), "{why}"),
         other => panic!("{other:?}"),

@@ -312,7 +312,7 @@ mod tests {
     async fn who_hangs_and_who_is_not_there_are_named_within_the_time() {
         braid_test_clock::ignore_stalls();
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let gone = braid_scripts::ports::closed_address();
         let urls = [hangs.local_addr().unwrap(), gone].map(|addr| Url::of_address(addr.to_string()));
         let (begun, timeout) = (Instant::now(), Duration::from_secs(1));
         let mut connection = AdminSession::to(&urls, timeout);
@@ -431,7 +431,7 @@ mod tests {
     async fn an_order_without_an_answer_may_have_been_carried_out() {
         braid_test_clock::ignore_stalls();
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let gone = braid_scripts::ports::closed_address();
         for (at, is_open) in [(hangs.local_addr().unwrap(), true), (gone, false)] {
             let urls = [Url::of_address(at.to_string())];
             let mut connection = AdminSession::to(&urls, Duration::from_secs(1));

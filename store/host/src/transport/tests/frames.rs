@@ -133,7 +133,7 @@ async fn a_host_that_cannot_be_dialled_is_missed_by_others_and_misses_them() {
     let (one, two) = (Process::start().await, Process::start().await);
     let (mut at_one, _at_two) = (one.open(1), two.open(2));
     // A port on which nothing listens any more.
-    let nowhere = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    let nowhere = braid_scripts::ports::closed_address().to_string();
     let (book_of_one, book_of_two) = (book(2, &nowhere), book(1, &one.address));
     let transport = |process: &Process, book: &AddressBook| {
         let (runtime, hosts) = (tokio::runtime::Handle::current(), process.hosts.clone());
