@@ -54,8 +54,8 @@ const CONFIRMED_SOON: Duration = Duration::from_millis(10);
 /// How long a leader that is busy is left alone.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a leader may take to say whether everything is here. It can tell at once.
-const NEWEST_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a leader or the sequencer may take to say whether everything is here. Both can tell at once.
+pub const NEWEST_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What a replica knows of its region's frontier, from the leader or as the leader.
 #[derive(Default)]
@@ -290,10 +290,10 @@ fn points_elsewhere(reason: &refused::Reason) -> bool {
     }
 }
 
-/// Whether this replica has everything that was acknowledged before this call. The leader confirms that at once or not at all, and
-/// only if `auth_version` is current (rule A1).
-pub async fn has_newest(region: &RegionPeer, auth_version: Option<u64>) -> bool {
-    let (_, Some(leader)) = leader(region) else { return false };
+/// The newest revision, if this replica has everything that was acknowledged before this call. The leader confirms that at once or not at
+/// all, and only if `auth_version` is current (rule A1).
+pub async fn confirm_newest(region: &RegionPeer, auth_version: Option<u64>) -> Option<i64> {
+    let leader = leader(region).1?;
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
     let timeouts = Timeouts { auth_version, ..Timeouts::within(NEWEST_TIMEOUT) };
     match region.context().cluster.call_store(leader, &region.handle().region(), &op, timeouts).await {
@@ -303,9 +303,9 @@ pub async fn has_newest(region: &RegionPeer, auth_version: Option<u64>) -> bool 
             if is_applied {
                 region.replica_frontier().advance(response.revision);
             }
-            is_applied
+            is_applied.then_some(response.revision)
         }
-        _ => false,
+        _ => None,
     }
 }
 

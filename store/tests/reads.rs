@@ -193,7 +193,35 @@ async fn follower_reads_miss_nothing() {
     }
 }
 
-/// A follower takes no bound of its own. So its leader, whose bound shows the change, must check the readers' permissions (rule A2).
+/// The write goes to another region, so only the read's bound shows that the confirmation is outdated.
+#[tokio::test(start_paused = true)]
+async fn confirmation_serves_until_the_next_revision() {
+    let cluster = two_regions().await;
+    let range = RangeRequest { key: text("a"), ..RangeRequest::default() };
+    let served_revision = async |store: u64| {
+        let response = cluster.store(store).local().follower_read(RegionId(1), HALVES, &range, DEADLINE, None)?;
+        match response.await.result {
+            Some(region_response::Result::Range(answer)) => Some(revision(&answer)),
+            _ => None,
+        }
+    };
+    let leader = cluster.leader().await;
+    for store in (1..=3).filter(|store| *store != leader) {
+        let (written, deadline) = (put(&cluster, 2, "z", "first").await, Instant::now() + DEADLINE);
+        while served_revision(store).await.is_none() {
+            assert!(Instant::now() < deadline, "store {store} leaves all reads to its leader");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        for _ in 0..10 {
+            assert_eq!(served_revision(store).await, Some(written), "store {store}");
+        }
+        let newest = put(&cluster, 2, "z", "second").await;
+        let served = served_revision(store).await;
+        assert!(served.is_none_or(|served| served >= newest), "store {store}: {served:?} after {newest}");
+    }
+}
+
+/// The bound of a follower's read shows the change, whether the follower takes that bound or its leader does (rule A2).
 #[tokio::test(start_paused = true)]
 async fn follower_read_on_outdated_permissions_is_not_served() {
     let cluster = two_regions().await;

@@ -3,6 +3,10 @@
 //! The leader confirms that the replica has everything that was acknowledged before, once for all waiting reads. Reads that arrive while it
 //! is being asked wait for the next question (rule Q1). With many readers this costs less than letting the leader read, as long as nobody
 //! writes: a replica applies writes later than its leader. So for some time after a write, the leader reads.
+//!
+//! A confirmation names a revision, and serves later reads for as long as that revision is the newest. Those reads only take a bound, which
+//! all regions of the store share. A confirmation that has served a single read has cost more than a read at the leader. That is usual with
+//! many regions and constant writes, and the leader is then asked less and less often.
 
 use std::slice;
 use std::sync::Arc;
@@ -12,12 +16,14 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_proto::service::BoxFuture;
+use braid_store_client::read_revision;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::backoff::Backoff;
 use braid_world::world;
+use futures::future::Either;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{self, Instant};
 
 use super::serializable;
 use crate::frontier;
@@ -53,25 +59,44 @@ pub fn range(
         return None;
     }
     region.context().note_request();
-    let (sender, receiver) = oneshot::channel();
-    let applied = region.handle().applied_index();
-    let turn = region.follower_reads().0.lock().join(
-        WaitingRead { confirmed: sender, auth_version },
-        applied,
-        Instant::now(),
-    )?;
-    if turn == FollowerReadAction::Request {
-        region.context().runtime.spawn(request_confirmations(Arc::clone(region)));
-    }
+    let (applied, now) = (region.handle().applied_index(), Instant::now());
+    let max_seen_revision = region.context().sequencer.max_seen_revision().1;
+    let mut queue = region.follower_reads().0.lock();
+    let confirmation = match queue.reuse(max_seen_revision, applied, now) {
+        Some(revision) => Either::Left(revision),
+        None => {
+            let (sender, receiver) = oneshot::channel();
+            if queue.join(WaitingRead { confirmed: sender, auth_version }, applied, now)? == FollowerReadAction::Request
+            {
+                region.context().runtime.spawn(request_confirmations(Arc::clone(region)));
+            }
+            Either::Right(receiver)
+        }
+    };
+    drop(queue);
     let (region, range) = (Arc::clone(region), range.clone());
     Some(Box::pin(async move {
         let _wait = trace::wait(RequestPhase::Replicas);
-        if receiver.await != Ok(true) {
+        let is_confirmed = match confirmation {
+            Either::Left(revision) => is_still_newest(&region, revision, auth_version).await,
+            Either::Right(receiver) => receiver.await == Ok(true),
+        };
+        if !is_confirmed {
             return region.reject_not_leader();
         }
         let span = KeyRange::user(&range.key, &range.range_end);
         serializable(&region, &range, 0, RequestScope { epoch, keys: slice::from_ref(&span) }, timeout).await
     }))
+}
+
+/// Whether no revision above `confirmed` was assigned before this call, and `auth_version` is current (rule A1).
+async fn is_still_newest(region: &RegionPeer, confirmed: i64, auth_version: Option<u64>) -> bool {
+    let sequencer = &region.context().sequencer;
+    let Ok(Ok(bound)) = time::timeout(frontier::NEWEST_TIMEOUT, read_revision::request(sequencer)).await else {
+        region.follower_reads().0.lock().on_no_bound(Instant::now());
+        return false;
+    };
+    bound.revision <= confirmed && auth_version.is_none_or(|version| version >= sequencer.auth_version())
 }
 
 /// Asks the leader as long as reads wait for its confirmation.
@@ -81,10 +106,11 @@ async fn request_confirmations(region: Arc<RegionPeer>) {
         if waiting.is_empty() {
             return;
         }
-        let is_here = frontier::has_newest(&region, waiting.iter().filter_map(|read| read.auth_version).min()).await;
-        region.follower_reads().0.lock().on_response(is_here, Instant::now());
+        let auth_version = waiting.iter().filter_map(|read| read.auth_version).min();
+        let confirmed = frontier::confirm_newest(&region, auth_version).await;
+        region.follower_reads().0.lock().on_response(confirmed, waiting.len(), Instant::now());
         for reader in waiting {
-            _ = reader.confirmed.send(is_here);
+            _ = reader.confirmed.send(confirmed.is_some());
         }
     }
 }
@@ -104,6 +130,10 @@ struct FollowerReadQueue<W> {
     is_requesting: bool,
     /// The index that was applied here when the last read arrived.
     applied: u64,
+    /// The revision of the last confirmation, if nothing was applied since.
+    confirmed: Option<i64>,
+    /// Whether the last confirmation has served only one read.
+    is_unshared: bool,
     paused_until: Option<Instant>,
     /// How many questions in a row were in vain.
     failures: u32,
@@ -111,17 +141,25 @@ struct FollowerReadQueue<W> {
 
 impl<W> Default for FollowerReadQueue<W> {
     fn default() -> Self {
-        Self { waiting: Vec::new(), is_requesting: false, applied: 0, paused_until: None, failures: 0 }
+        let (waiting, confirmed, paused_until) = (Vec::new(), None, None);
+        Self { waiting, is_requesting: false, applied: 0, confirmed, is_unshared: false, paused_until, failures: 0 }
     }
 }
 
 impl<W> FollowerReadQueue<W> {
-    /// Adds a read that waits for the leader's confirmation, when everything up to `applied` is applied here. `None`: the leader should
-    /// read.
+    /// The revision of the last confirmation, unless this process has seen a newer revision. Everything up to `applied` is applied here.
+    fn reuse(&mut self, max_seen_revision: i64, applied: u64, now: Instant) -> Option<i64> {
+        self.observe_applied(applied, now);
+        let confirmed = self.confirmed.filter(|confirmed| *confirmed >= max_seen_revision)?;
+        (self.is_unshared, self.failures) = (false, 0);
+        Some(confirmed)
+    }
+
+    /// Adds a read that waits for the leader's confirmation. `None`: the leader should read.
     fn join(&mut self, who: W, applied: u64, now: Instant) -> Option<FollowerReadAction> {
-        if self.applied != applied {
-            self.applied = applied;
-            self.pause(now);
+        self.observe_applied(applied, now);
+        if !self.is_requesting && std::mem::take(&mut self.is_unshared) {
+            self.back_off(now);
         }
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
@@ -141,20 +179,32 @@ impl<W> FollowerReadQueue<W> {
         std::mem::take(&mut self.waiting)
     }
 
-    /// The leader has answered whether everything is here, or has not answered in time.
-    fn on_response(&mut self, is_here: bool, now: Instant) {
-        if is_here {
+    /// The leader has `confirmed` a revision for so many `readers`, or has not done so in time.
+    fn on_response(&mut self, confirmed: Option<i64>, readers: usize, now: Instant) {
+        (self.confirmed, self.is_unshared) = (confirmed, confirmed.is_some() && readers == 1);
+        if confirmed.is_none() {
+            self.back_off(now);
+        } else if readers > 1 {
             self.failures = 0;
-            return;
         }
-        let rest = Backoff::new(PAUSE, PAUSE_MAX).after(self.failures);
-        self.paused_until = Some(now + world::span(rest));
-        self.failures += 1;
     }
 
-    /// There was a write, which may not be applied here yet. The next question covers the reads that already wait.
-    fn pause(&mut self, now: Instant) {
-        self.paused_until = self.paused_until.max(Some(now + world::span(PAUSE)));
+    /// The sequencer has not responded in time. The leader may still reach it.
+    fn on_no_bound(&mut self, now: Instant) {
+        (self.confirmed, self.paused_until) = (None, Some(now + world::span(PAUSE_MAX)));
+    }
+
+    fn back_off(&mut self, now: Instant) {
+        self.paused_until = Some(now + world::span(Backoff::new(PAUSE, PAUSE_MAX).after(self.failures)));
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// After a write, there may be another that is not applied here yet. The next question covers the reads that already wait.
+    fn observe_applied(&mut self, applied: u64, now: Instant) {
+        if self.applied != applied {
+            (self.applied, self.confirmed) = (applied, None);
+            self.paused_until = self.paused_until.max(Some(now + world::span(PAUSE)));
+        }
     }
 }
 
@@ -184,7 +234,7 @@ mod tests {
         assert_eq!(turns.join('b', 8, begun + PAUSE), None);
         assert_eq!(turns.join('b', 8, begun + PAUSE * 2), Some(FollowerReadAction::Wait));
         turns.next();
-        turns.on_response(false, begun + PAUSE * 2);
+        turns.on_response(None, 1, begun + PAUSE * 2);
         assert_eq!(turns.join('c', 8, begun + PAUSE * 5 / 2), None);
         assert_eq!(turns.join('c', 8, begun + PAUSE * 3), Some(FollowerReadAction::Wait));
     }
@@ -193,15 +243,55 @@ mod tests {
     fn a_question_that_does_not_pay_is_asked_less_and_less_often() {
         let (mut turns, mut now) = (FollowerReadQueue::<char>::default(), Instant::now());
         for rest in [PAUSE, PAUSE * 2, PAUSE * 4] {
-            turns.on_response(false, now);
+            turns.on_response(None, 1, now);
             assert_eq!(turns.join('a', 0, now + rest - PAUSE / 2), None);
             now += rest;
             assert!(turns.join('a', 0, now).is_some());
         }
-        (0..40).for_each(|_| turns.on_response(false, now));
+        (0..40).for_each(|_| turns.on_response(None, 1, now));
         assert!(turns.join('a', 0, now + PAUSE_MAX).is_some());
-        turns.on_response(true, now);
-        turns.on_response(false, now);
+        turns.on_response(Some(5), 2, now);
+        turns.on_response(None, 1, now);
         assert!(turns.join('a', 0, now + PAUSE).is_some());
+    }
+
+    #[test]
+    fn a_confirmation_is_reused_until_a_revision_is_assigned_or_an_entry_is_applied() {
+        let (mut turns, now) = (FollowerReadQueue::<char>::default(), Instant::now());
+        assert_eq!(turns.reuse(0, 0, now), None);
+        turns.on_response(Some(5), 1, now);
+        assert_eq!([4, 5, 6].map(|max_seen| turns.reuse(max_seen, 0, now)), [Some(5), Some(5), None]);
+        assert_eq!(turns.reuse(5, 1, now), None);
+    }
+
+    #[test]
+    fn the_leader_reads_while_the_sequencer_does_not_respond() {
+        let (mut turns, now) = (FollowerReadQueue::default(), Instant::now());
+        turns.on_response(Some(5), 2, now);
+        turns.on_no_bound(now);
+        assert_eq!(turns.reuse(5, 0, now), None);
+        assert_eq!(turns.join('a', 0, now + PAUSE_MAX / 2), None);
+        assert!(turns.join('a', 0, now + PAUSE_MAX).is_some());
+    }
+
+    #[test]
+    fn confirmations_for_single_reads_become_rare_unless_they_are_reused() {
+        let questions_in_a_minute = |is_reused: bool| {
+            let (mut turns, begun) = (FollowerReadQueue::default(), Instant::now());
+            let arrivals = (0..600).map(|read| begun + Duration::from_millis(100) * read);
+            let asks = |now: &Instant| {
+                if turns.join('a', 0, *now).is_none() {
+                    return false;
+                }
+                let readers = turns.next().len();
+                turns.on_response(Some(5), readers, *now);
+                assert_eq!(turns.next(), []);
+                assert_eq!(turns.reuse(if is_reused { 5 } else { 6 }, 0, *now).is_some(), is_reused);
+                true
+            };
+            arrivals.filter(asks).count()
+        };
+        assert_eq!(questions_in_a_minute(true), 600);
+        assert!((10..25).contains(&questions_in_a_minute(false)));
     }
 }
