@@ -26,6 +26,7 @@ use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{VersionPlace, VersionsRequest, VersionsResponse, region_request, region_response};
 use braid_proto::{election_timing, error};
 use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::{Timeouts, lost_after};
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::regions::{CallError, RegionCall};
@@ -66,6 +67,11 @@ const ENDED_TTL: i64 = 1;
 /// Time limit for a region or placement to process one request of a backup or a restore, also if it has no leader at first.
 pub(crate) fn timeouts() -> Timeouts {
     Timeouts::within(election_timing::plus_elections(STEP_TIMEOUT))
+}
+
+/// The context of one such step at a region or the sequencer.
+pub(crate) fn step() -> RequestContext {
+    RequestContext::internal(election_timing::plus_elections(STEP_TIMEOUT))
 }
 
 /// Makes a backup and sends it. Stops if the client disconnects.
@@ -117,7 +123,7 @@ async fn make(context: &ProxyContext, responses: mpsc::Sender<Result<SnapshotRes
     };
     let bound = tokio::select! {
         biased;
-        bound = read_revision::take(&context.sequencer, timeouts()) => bound?,
+        bound = read_revision::take(&context.sequencer, step()) => bound?,
         () = leaderless => return Err(error::NO_LEADER.into()),
     };
     context.heartbeater.begin_backup(bound.revision);
@@ -190,7 +196,7 @@ fn versions<'a>(
     pages: &'a PageSink,
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
-        let found = context.regions.split_by_region(&span, timeouts()).await?;
+        let found = context.regions.split_by_region(&span, step()).await?;
         let read: Vec<_> =
             found.into_iter().map(|(_, piece)| read_piece(context, piece, None, revision, pages)).collect();
         stream::iter(read).buffer_unordered(FANOUT).try_fold(0, async |floor, next| Ok(i64::max(floor, next))).await
@@ -219,7 +225,11 @@ async fn read_piece(
         });
         let within = |range: &KeyRange| range.contains_range(&piece);
         let region_call = RegionCall { anchor: &piece.start, within, op: &op };
-        let page = match context.regions.call(region_call, timeouts().reporting_lost_regions().prolongable()).await {
+        let page = match context
+            .regions
+            .call(region_call, step().with_timeouts(timeouts().prolongable()).reporting_lost_regions())
+            .await
+        {
             Ok(region_response::Result::Versions(page)) => page,
             Ok(other) => return Err(unexpected(other)),
             Err(CallError::Failed(status)) => return Err(status),
@@ -251,7 +261,7 @@ fn read_in_order<'a>(
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
         let mut floor = 0;
-        let found = context.regions.split_by_region(&piece, timeouts()).await?;
+        let found = context.regions.split_by_region(&piece, step()).await?;
         for (_, part) in found {
             let before = before.filter(|_| part.start == piece.start);
             floor = floor.max(read_piece(context, part, before, revision, pages).await?);
@@ -263,7 +273,7 @@ fn read_in_order<'a>(
 /// All leases with their TTLs, as in `RestoredLease`: negative for a lease that cannot be renewed. `used` are the leases of keys in the backup, including those that have ended since the bound,
 /// because otherwise their keys would stay for ever.
 async fn leases(context: &ProxyContext, used: HashSet<i64>) -> Result<BTreeMap<u64, i64>, Status> {
-    let responses = list::list_in(context, all_leases(), timeouts()).await?;
+    let responses = list::list_in(context, all_leases(), step()).await?;
     let listed = responses.into_iter().flat_map(|response| response.leases);
     let mut all: BTreeMap<u64, i64> = used.into_iter().map(|id| (id as u64, ENDED_TTL)).collect();
     all.extend(listed.map(|lease| (lease.id as u64, if lease.has_ended { -lease.ttl } else { lease.ttl })));

@@ -30,6 +30,7 @@ use crate::request_recorder::RequestRecorder;
 use crate::txn_hints::TxnHints;
 use crate::watch_starts::WatchStarts;
 use braid_store_client::RegionClient;
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 
@@ -179,7 +180,7 @@ impl ProxyContext {
     /// The current revision or, if the sequencer does not respond, the newest one that this process has returned or heard of. 0 means
     /// unknown: until a sequencer has answered this process, what it knows may be older than what it returned before its restart.
     pub async fn revision(&self) -> i64 {
-        match read_revision::take(&self.sequencer, Timeouts::within(plus_round_trips(REVISION_TIMEOUT))).await {
+        match read_revision::take(&self.sequencer, RequestContext::internal(plus_round_trips(REVISION_TIMEOUT))).await {
             Ok(bound) => bound.revision,
             Err(_) if self.sequencer.progress().0 == 0 => 0,
             Err(_) => self.watch_starts.max_seen_revision().revision,

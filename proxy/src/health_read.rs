@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::KeyRange;
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -32,34 +33,34 @@ pub async fn read(context: &ProxyContext, request: RangeRequest, timeouts: Timeo
     context.auth.must_be_loaded(timeouts).await?;
     let rights = if request.serializable { RightsAge::Known } else { RightsAge::Checked };
     let request = &request;
-    let attempt = move |timeouts| async move {
-        context.auth.heard(rights, timeouts).await?;
-        Box::pin(read_any(context, request.clone(), timeouts)).await
+    let attempt = move |call: RequestContext| async move {
+        context.auth.heard(rights, call.timeouts).await?;
+        Box::pin(read_any(context, request.clone(), call)).await
     };
     context.with_permissions(rights, timeouts, attempt).await
 }
 
-async fn read_any(context: &ProxyContext, request: RangeRequest, timeouts: Timeouts) -> Result<(), Status> {
-    let mut first = std::pin::pin!(range(context, request.clone(), timeouts));
+async fn read_any(context: &ProxyContext, request: RangeRequest, call: RequestContext) -> Result<(), Status> {
+    let mut first = std::pin::pin!(range(context, request.clone(), call));
     if let Ok(response) = tokio::time::timeout(ALONE, &mut first).await {
         return response.map(|_| ());
     }
     tokio::select! {
         biased;
         response = first => response.map(|_| ()),
-        () = others(context, &request, timeouts) => Ok(()),
+        () = others(context, &request, call) => Ok(()),
     }
 }
 
 /// Returns when a key of some region has been read.
-async fn others(context: &ProxyContext, request: &RangeRequest, timeouts: Timeouts) {
-    if let Ok(pieces) = context.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts).await {
+async fn others(context: &ProxyContext, request: &RangeRequest, call: RequestContext) {
+    if let Ok(pieces) = context.regions.split_by_region(&KeyRange::user(b"", &[0]), call).await {
         // Healthy regions come first.
         let (well, troubled): (Vec<_>, Vec<_>) = pieces.iter().partition(|(route, _)| !route.health.has_outage());
         let firsts = well.into_iter().chain(troubled).map(|(_, piece)| user_range(piece).0).take(OTHERS_MAX);
         // etcd does not accept the empty key.
         let keys = firsts.map(|key| if key.is_empty() { Bytes::from_static(&[0]) } else { key });
-        let reads = keys.map(|key| range(context, RangeRequest { key, ..request.clone() }, timeouts));
+        let reads = keys.map(|key| range(context, RangeRequest { key, ..request.clone() }, call));
         let mut reads: FuturesUnordered<_> = reads.collect();
         while let Some(response) = reads.next().await {
             if response.is_ok() {

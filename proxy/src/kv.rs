@@ -24,6 +24,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::span::txn_writes;
 use braid_proto::validate;
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::{Timeouts, is_page, reads_pages};
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::batch;
@@ -60,10 +61,10 @@ impl KvService {
         Self { context, operations: OperationMetrics::default() }
     }
 
-    async fn may_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<AllowedRequest, Status> {
+    async fn may_range(&self, request: &Request<RangeRequest>, call: RequestContext) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
-        self.context.may_read(Some(timeouts)).await?;
-        let caller = self.context.caller(request, rights_for(range), timeouts).await?;
+        self.context.may_read(Some(call.timeouts)).await?;
+        let caller = self.context.caller(request, rights_for(range), call.timeouts).await?;
         caller.authorize(|| validate::range(range).map(|()| RequiredPermissions::range(range)))
     }
 
@@ -73,13 +74,13 @@ impl KvService {
     }
 
     /// If a key is attached to a lease, all keys of that lease end with it. So the caller must be allowed to write those, too.
-    async fn may_attach(&self, caller: &Caller, asked: &AllowedRequest, timeouts: Timeouts) -> Result<(), Status> {
-        lease::permissions::may_all(&self.context, caller, Access::Write, asked.leases(), timeouts).await
+    async fn may_attach(&self, caller: &Caller, asked: &AllowedRequest, call: RequestContext) -> Result<(), Status> {
+        lease::permissions::may_all(&self.context, caller, Access::Write, asked.leases(), call).await
     }
 
-    async fn try_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<RangeResponse, Status> {
+    async fn try_range(&self, request: &Request<RangeRequest>, call: RequestContext) -> Result<RangeResponse, Status> {
         let is_probe = ready::is_probe(request.get_ref());
-        let asked = match self.may_range(request, timeouts).await {
+        let asked = match self.may_range(request, call).await {
             Err(why) if is_probe && self.is_filling_error(&why) => None,
             asked => Some(asked?),
         };
@@ -92,7 +93,7 @@ impl KvService {
             let header = self.context.header(Box::pin(self.context.revision()).await);
             return Ok(RangeResponse { header, ..RangeResponse::default() });
         };
-        let answer = range::range(&self.context, request.get_ref().clone(), timeouts.reporting_shortage()).await?;
+        let answer = range::range(&self.context, request.get_ref().clone(), call.reporting_shortage()).await?;
         self.context.must_still_be_open()?;
         asked.recheck().and(Ok(answer))
     }
@@ -100,10 +101,10 @@ impl KvService {
     async fn try_range_stream(
         &self,
         request: &Request<RangeRequest>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<(AllowedRequest, BoxStream<'static, Result<RangeStreamResponse, Status>>), Status> {
-        let asked = self.may_range(request, timeouts).await?;
-        let stream = range_stream::range_stream(Arc::clone(&self.context), request.get_ref().clone(), timeouts).await?;
+        let asked = self.may_range(request, call).await?;
+        let stream = range_stream::range_stream(Arc::clone(&self.context), request.get_ref().clone(), call).await?;
         self.context.must_still_be_open()?;
         Ok((asked, stream))
     }
@@ -116,7 +117,7 @@ impl KvService {
             let admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
             let timeouts = range_timeouts(&request, admitted.timeouts, is_page(request.get_ref()));
-            let attempt = |timeouts| self.try_range(&request, timeouts);
+            let attempt = |call| self.try_range(&request, call);
             let answer = self.context.with_permissions(rights_for(request.get_ref()), timeouts, attempt).await;
             if reread.is_final(&answer) {
                 break answer.inspect(|_| admitted.finish())?;
@@ -134,13 +135,13 @@ impl KvService {
         &self,
         put: &put::PreparedPut,
         credentials: &UserCredentials,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<PutResponse, Status> {
-        let (caller, request) = (self.context.checked_caller(credentials, timeouts).await?, put.request());
+        let (caller, request) = (self.context.checked_caller(credentials, call.timeouts).await?, put.request());
         let asked = caller.authorize(|| validate::put(request).map(|()| RequiredPermissions::put(request)))?;
-        self.may_attach(&caller, &asked, timeouts).await?;
-        let _changing = self.context.may_change(ClientChange::Put(request), timeouts).await?;
-        put.send(&self.context, timeouts).await
+        self.may_attach(&caller, &asked, call).await?;
+        let _changing = self.context.may_change(ClientChange::Put(request), call.timeouts).await?;
+        put.send(&self.context, call).await
     }
 
     async fn serve_put(&self, mut request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -152,8 +153,8 @@ impl KvService {
         let credentials = UserCredentials::of(&request);
         // Frees the headers before the wait, so that the next call reuses their memory.
         let put = put::PreparedPut::new(request.into_inner(), size);
-        let once = |timeouts| self.try_put(&put, &credentials, timeouts);
-        let attempt = |timeouts| self.context.with_permissions(RightsAge::Checked, timeouts, once);
+        let once = |call: RequestContext| self.try_put(&put, &credentials, call.reporting_shortage());
+        let attempt = || self.context.with_permissions(RightsAge::Checked, timeouts, once);
         let mut answer = admitted.memory.write(&self.context, timeouts, attempt).await?;
         admitted.finish();
         audit::written(answer.header.as_ref());
@@ -165,12 +166,13 @@ impl KvService {
     async fn try_delete_range(
         &self,
         request: &Request<DeleteRangeRequest>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<DeleteRangeResponse, Status> {
-        let (caller, delete) = (self.context.caller(request, RightsAge::Checked, timeouts).await?, request.get_ref());
+        let (caller, delete) =
+            (self.context.caller(request, RightsAge::Checked, call.timeouts).await?, request.get_ref());
         caller.authorize(|| validate::delete_range(delete).map(|()| RequiredPermissions::delete_range(delete)))?;
-        let _changing = self.context.may_change(ClientChange::DeleteRange(delete), timeouts).await?;
-        delete_range::delete_range(&self.context, delete.clone(), timeouts).await
+        let _changing = self.context.may_change(ClientChange::DeleteRange(delete), call.timeouts).await?;
+        delete_range::delete_range(&self.context, delete.clone(), call).await
     }
 
     async fn serve_delete_range(
@@ -182,8 +184,8 @@ impl KvService {
         let demand = CallDemand::write(&request.get_ref().key, size);
         let mut admitted = self.context.admit(&mut request, demand).await?;
         let timeouts = admitted.timeouts;
-        let once = |timeouts| self.try_delete_range(&request, timeouts);
-        let attempt = |timeouts| self.context.with_permissions(RightsAge::Checked, timeouts, once);
+        let once = |call: RequestContext| self.try_delete_range(&request, call.reporting_shortage());
+        let attempt = || self.context.with_permissions(RightsAge::Checked, timeouts, once);
         let mut answer = admitted.memory.write(&self.context, timeouts, attempt).await?;
         admitted.finish();
         annotate::delete_response(&answer);
@@ -197,17 +199,17 @@ impl KvService {
         &self,
         request: &Request<TxnRequest>,
         is_write: bool,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<TxnResponse, Status> {
-        let caller = self.context.caller(request, RightsAge::Checked, timeouts).await?;
+        let caller = self.context.caller(request, RightsAge::Checked, call.timeouts).await?;
         let (txn, ops_max) = (request.get_ref(), self.context.config.max_txn_ops);
         let asked = caller.authorize(|| validate::txn(txn, ops_max).map(|()| RequiredPermissions::txn(txn)))?;
-        self.may_attach(&caller, &asked, timeouts).await?;
+        self.may_attach(&caller, &asked, call).await?;
         let _changing = match is_write {
-            true => Some(self.context.may_change(ClientChange::Txn(txn), timeouts).await?),
-            false => self.context.may_read(Some(timeouts)).await.map(|()| None)?,
+            true => Some(self.context.may_change(ClientChange::Txn(txn), call.timeouts).await?),
+            false => self.context.may_read(Some(call.timeouts)).await.map(|()| None)?,
         };
-        let answer = txn::txn(&self.context, txn.clone(), timeouts).await?;
+        let answer = txn::txn(&self.context, txn.clone(), call).await?;
         if is_write {
             audit::write(|record| audit::describe_txn(record, txn, Some(&answer)));
         } else {
@@ -226,11 +228,11 @@ impl KvService {
             let mut admitted = self.context.admit(&mut request, demand).await?;
             let begun = batch::now();
             let timeouts = range_timeouts(&request, admitted.timeouts, reads_pages(request.get_ref()));
-            let once = |timeouts| self.try_txn(&request, is_write, timeouts);
-            let attempt = |timeouts| self.context.with_permissions(RightsAge::Checked, timeouts, once);
+            let once = |call: RequestContext| self.try_txn(&request, is_write, call.reporting_shortage());
+            let attempt = || self.context.with_permissions(RightsAge::Checked, timeouts, once);
             let answer = match is_write {
                 true => admitted.memory.write(&self.context, timeouts, attempt).await,
-                false => attempt(timeouts.reporting_shortage()).await,
+                false => attempt().await,
             };
             if is_write || reread.is_final(&answer) {
                 break answer.inspect(|_| admitted.finish())?;
@@ -273,7 +275,7 @@ impl Kv for KvService {
         let (unsent, wait_max) =
             (CallOrigin::with(|origin| Arc::clone(&origin.client.unsent)), timeouts.client_deadline() - batch::now());
         // Boxed: it needs much space, also while it waits.
-        let attempt = |timeouts| self.try_range_stream(&request, timeouts);
+        let attempt = |call| self.try_range_stream(&request, call);
         let first = Box::pin(self.context.with_permissions(rights_for(request.get_ref()), timeouts, attempt));
         // A client that does not read keeps no slot.
         let admitted = unsent.as_ref().is_none_or(|unsent| unsent.allows_large_read()).then_some(admitted);

@@ -31,7 +31,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::key::{KeyRange, TAG_LEASE};
 use braid_proto::pb::{LeaseStateRequest, LeaseStateResponse, RevokeLeaseRequest, region_request, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision;
 use braid_store_client::regions::{CallError, RegionCall};
 use tokio::sync::watch;
@@ -61,25 +61,25 @@ impl LeaseService {
     async fn try_grant(
         &self,
         request: &Request<LeaseGrantRequest>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<LeaseGrantResponse, Status> {
-        self.context.caller(request, RightsAge::Checked, timeouts).await?;
-        let _changing = self.context.may_change(ClientChange::LeaseGrant, timeouts).await?;
-        grant::grant(&self.context, *request.get_ref(), timeouts).await
+        self.context.caller(request, RightsAge::Checked, call.timeouts).await?;
+        let _changing = self.context.may_change(ClientChange::LeaseGrant, call.timeouts).await?;
+        grant::grant(&self.context, *request.get_ref(), call).await
     }
 
     async fn try_time_to_live(
         &self,
         request: &Request<LeaseTimeToLiveRequest>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        let caller = self.context.caller(request, RightsAge::Checked, timeouts).await?;
-        let reading = timeouts.reading(request.metadata());
-        self.context.may_read(Some(timeouts)).await?;
+        let caller = self.context.caller(request, RightsAge::Checked, call.timeouts).await?;
+        let reading = call.with_timeouts(call.timeouts.reading(request.metadata()));
+        self.context.may_read(Some(call.timeouts)).await?;
         let LeaseTimeToLiveRequest { id, keys } = *request.get_ref();
-        let state = state(&self.context, id, false, timeouts).await?;
+        let state = state(&self.context, id, false, call).await?;
         // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
-        let header = self.context.header(read_revision::take(&self.context.sequencer, timeouts).await?.revision);
+        let header = self.context.header(read_revision::take(&self.context.sequencer, call).await?.revision);
         if state.granted_ttl == 0 {
             return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, granted_ttl: 0, keys: Vec::new() });
         }
@@ -102,7 +102,7 @@ impl Lease for LeaseService {
         mut request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
-        let attempt = |timeouts| self.try_grant(&request, timeouts);
+        let attempt = |call| self.try_grant(&request, call);
         let granted = self.context.with_permissions(RightsAge::Checked, admitted.timeouts, attempt).await?;
         admitted.finish();
         Ok(Response::new(granted))
@@ -113,14 +113,14 @@ impl Lease for LeaseService {
         mut request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
-        let timeouts = admitted.timeouts.reporting_lost_regions();
-        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
+        let caller = self.context.caller(&request, RightsAge::Newest, admitted.timeouts).await?;
+        let call = RequestContext::authorized(admitted.timeouts, None).reporting_lost_regions();
         audit::with(|record| _ = record.text("lease", format!("{:016x}", request.get_ref().id)));
-        let reading = timeouts.reading(request.metadata());
+        let reading = call.with_timeouts(call.timeouts.reading(request.metadata()));
         permissions::may_all(&self.context, &caller, Access::Write, &[request.get_ref().id], reading).await?;
-        let timeouts = Timeouts { deadline: reading.renewed().deadline, ..timeouts };
-        let _changing = self.context.may_change(ClientChange::LeaseRevoke, timeouts).await?;
-        let revision = revoke(&self.context, request.get_ref().id, timeouts).await?;
+        let call = call.with_deadline(reading.renewed().deadline());
+        let _changing = self.context.may_change(ClientChange::LeaseRevoke, call.timeouts).await?;
+        let revision = revoke(&self.context, request.get_ref().id, call).await?;
         audit::write(|record| record.revision = Some(revision));
         admitted.finish();
         Ok(Response::new(LeaseRevokeResponse { header: self.context.header(revision) }))
@@ -146,9 +146,8 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let class = if request.get_ref().keys { CallClass::Scan } else { CallClass::Get };
         let admitted = self.context.admit(&mut request, CallDemand::of(class)).await?;
-        let timeouts = admitted.timeouts.reporting_lost_regions();
-        let attempt = |timeouts| self.try_time_to_live(&request, timeouts);
-        let response = self.context.with_permissions(RightsAge::Checked, timeouts, attempt).await?;
+        let attempt = |call: RequestContext| self.try_time_to_live(&request, call.reporting_lost_regions());
+        let response = self.context.with_permissions(RightsAge::Checked, admitted.timeouts, attempt).await?;
         admitted.finish();
         Ok(Response::new(response))
     }
@@ -158,14 +157,20 @@ impl Lease for LeaseService {
         mut request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Scan)).await?;
-        let timeouts = admitted.timeouts.reporting_lost_regions();
-        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await?;
-        self.context.may_read(Some(timeouts)).await?;
-        let list = list::list(&self.context, timeouts).await?;
+        let caller = self.context.caller(&request, RightsAge::Newest, admitted.timeouts).await?;
+        let call = RequestContext::authorized(admitted.timeouts, None).reporting_lost_regions();
+        self.context.may_read(Some(call.timeouts)).await?;
+        let list = list::list(&self.context, call).await?;
         if !caller.is_root() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();
-            permissions::may_all(&self.context, &caller, Access::Read, &ids, timeouts.reading(request.metadata()))
-                .await?;
+            permissions::may_all(
+                &self.context,
+                &caller,
+                Access::Read,
+                &ids,
+                call.with_timeouts(call.timeouts.reading(request.metadata())),
+            )
+            .await?;
         }
         admitted.finish();
         Ok(Response::new(list))
@@ -176,9 +181,9 @@ impl Lease for LeaseService {
 ///
 /// A revocation with an unknown outcome is not retried. Otherwise the first request could arrive after the retry has succeeded, and hit a
 /// lease that was granted again with the same id.
-async fn revoke(context: &ProxyContext, id: i64, timeouts: Timeouts) -> Result<i64, Status> {
+async fn revoke(context: &ProxyContext, id: i64, call: RequestContext) -> Result<i64, Status> {
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
-    match call_lease_region(context, id, &op, timeouts).await? {
+    match call_lease_region(context, id, &op, call).await? {
         region_response::Result::RevokeLease(response) => Ok(response.revision),
         other => Err(unexpected(other)),
     }
@@ -192,10 +197,10 @@ pub async fn state(
     context: &ProxyContext,
     id: i64,
     at_once: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<LeaseStateResponse, Status> {
     let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once });
-    match call_lease_region(context, id, &op, timeouts).await? {
+    match call_lease_region(context, id, &op, call).await? {
         region_response::Result::LeaseState(state) => Ok(state),
         other => Err(unexpected(other)),
     }
@@ -206,11 +211,11 @@ pub(crate) async fn call_lease_region(
     context: &ProxyContext,
     id: i64,
     op: &region_request::Op,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<region_response::Result, Status> {
     let anchor = inline_lease_key(id);
     let region_call = RegionCall { anchor: &anchor, within: |_: &KeyRange| true, op };
-    context.regions.call(region_call, timeouts).await.map_err(|failed| match failed {
+    context.regions.call(region_call, call).await.map_err(|failed| match failed {
         CallError::Failed(status) => status,
         CallError::Spread | CallError::TooLarge => Status::internal("braid: a lease cannot belong to two regions"),
     })

@@ -31,6 +31,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::key::{KeyRange, prefix_end};
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use bytes::Bytes;
@@ -77,9 +78,10 @@ impl RecipeContext {
         Arc::new(Self { context, source, stopped, names: AtomicU64::new(NAMES) })
     }
 
-    /// The timeout of a single step. Only the caller limits the time for waiting in a queue.
-    fn timeouts(&self, by: &RecipeCaller) -> Timeouts {
-        Timeouts { require_leader: by.require_leader, ..Timeouts::within(self.context.config.request_timeout) }
+    /// The context of a single step of a caller that was [identified](Self::identify). Only the caller limits the time for waiting in a queue.
+    fn step(&self, by: &RecipeCaller) -> RequestContext {
+        let timeouts = Timeouts::within(self.context.config.request_timeout);
+        RequestContext::authorized(Timeouts { require_leader: by.require_leader, ..timeouts }, None)
     }
 
     /// The caller's lease, or a new one that is not renewed.
@@ -87,9 +89,9 @@ impl RecipeContext {
         if lease != 0 {
             return Ok(lease);
         }
-        let (request, timeouts) = (LeaseGrantRequest { ttl: LEASE_TTL, id: 0 }, self.timeouts(by));
-        let _changing = self.context.may_change(ClientChange::LeaseGrant, timeouts).await?;
-        Ok(grant::grant(&self.context, request, timeouts).await?.id)
+        let (request, call) = (LeaseGrantRequest { ttl: LEASE_TTL, id: 0 }, self.step(by));
+        let _changing = self.context.may_change(ClientChange::LeaseGrant, call.timeouts).await?;
+        Ok(grant::grant(&self.context, request, call).await?.id)
     }
 
     /// Identifies the caller of a request, with the current permissions (rule A1). Its later steps use those that this proxy knows then.
@@ -105,14 +107,14 @@ impl RecipeContext {
         if self.context.auth.is_off() {
             return Caller::ANYBODY.authorize(|| Ok(needs));
         }
-        let timeouts = self.timeouts(by);
+        let call = self.step(by);
         let caller = match by.caller.is_anybody() {
-            true => self.context.auth.caller(&by.credentials, RightsAge::Checked, timeouts).await?,
+            true => self.context.auth.caller(&by.credentials, RightsAge::Checked, call.timeouts).await?,
             false => by.caller.clone(),
         };
-        self.context.auth.heard(RightsAge::Checked, timeouts).await?;
+        self.context.auth.heard(RightsAge::Checked, call.timeouts).await?;
         let asked = caller.authorize(|| Ok(needs))?;
-        lease::permissions::may_all(&self.context, &caller, Access::Write, asked.leases(), timeouts).await?;
+        lease::permissions::may_all(&self.context, &caller, Access::Write, asked.leases(), call).await?;
         Ok(asked)
     }
 
@@ -125,20 +127,20 @@ impl RecipeContext {
     ) -> Result<TxnResponse, Status> {
         let size = request.encoded_len();
         let received = self.context.receive(size)?;
-        let _charge = self.context.budget().take_for_write(size, self.timeouts(by).deadline).await?;
+        let _charge = self.context.budget().take_for_write(size, self.step(by).deadline()).await?;
         drop(received);
         self.authorize(RequiredPermissions::txn(&request), by).await?;
-        let timeouts = self.timeouts(by);
-        let permit = self.context.may_change(ClientChange::RecipeTxn(&request, &by.audit), timeouts).await?;
-        let result = txn::txn(&self.context, request, timeouts).await;
+        let call = self.step(by);
+        let permit = self.context.may_change(ClientChange::RecipeTxn(&request, &by.audit), call.timeouts).await?;
+        let result = txn::txn(&self.context, request, call).await;
         permit.end_recipe_txn(&result, rejection);
         result
     }
 
     async fn range(&self, request: RangeRequest, by: &RecipeCaller) -> Result<RangeResponse, Status> {
         let asked = self.authorize(RequiredPermissions::range(&request), by).await?;
-        self.context.may_read(Some(self.timeouts(by))).await?;
-        let answer = range::range(&self.context, request, self.timeouts(by)).await?;
+        self.context.may_read(Some(self.step(by).timeouts)).await?;
+        let answer = range::range(&self.context, request, self.step(by)).await?;
         asked.recheck()?;
         Ok(answer)
     }
@@ -175,7 +177,7 @@ impl RecipeContext {
     async fn follow(&self, key: &[u8], range_end: &[u8], after: i64, by: &RecipeCaller) -> Result<LocalWatch, Status> {
         if self.context.sequencer.max_seen_revision().1 < after {
             // A source must not be asked for revisions that this process has not heard of.
-            read_revision::take(&self.context.sequencer, self.timeouts(by)).await?;
+            read_revision::take(&self.context.sequencer, self.step(by)).await?;
         }
         let id = SubscriptionId(self.names.fetch_add(1, Ordering::Relaxed));
         let wanted = SubscriptionSpec { range: KeyRange::user(key, range_end), start: after + 1, prev_kv: false };

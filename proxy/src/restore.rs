@@ -64,7 +64,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::audit;
 use crate::auth::RightsAge;
 use crate::backup::settings;
-use crate::backup::timeouts;
+use crate::backup::{step, timeouts};
 use crate::cluster::members;
 use crate::context::ProxyContext;
 use crate::kv::range;
@@ -210,7 +210,7 @@ impl Restoration for RestoreService {
         self.context.must_be_open().await?;
         let revision = with_bump(RestoreEnd { compacted: 0, ..request.into_inner() }).revision;
         until_known(false, |_| skip_to(&self.context.sequencer, revision)).await?;
-        let revision = read_revision::take(&self.context.sequencer, timeouts()).await?.revision;
+        let revision = read_revision::take(&self.context.sequencer, step()).await?.revision;
         audit::revision_raised(before, revision);
         Ok(Response::new(RestoreDone { revision, ..RestoreDone::default() }))
     }
@@ -348,7 +348,7 @@ impl<'s> RestoreSession<'s> {
                 let key = change.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
                 let route = match last.take().filter(|route| route.range.contains(&key)) {
                     Some(route) => route,
-                    None => self.context.regions.find(&key, timeouts()).await?,
+                    None => self.context.regions.find(&key, step()).await?,
                 };
                 groups.add(&route, revision, change);
                 last = Some(route);
@@ -359,7 +359,7 @@ impl<'s> RestoreSession<'s> {
 
     /// Like [`Self::make_visible`], at a revision that nothing was read at.
     async fn continue_above_reads(&self, end: RestoreEnd) -> Result<i64, Status> {
-        let bound = read_revision::take(&self.context.sequencer, timeouts()).await?;
+        let bound = read_revision::take(&self.context.sequencer, step()).await?;
         let revision = end.revision.max(bound.revision + 1);
         let compacted = if end.bump > 0 && end.compacted == end.revision { revision } else { end.compacted };
         self.make_visible(RestoreEnd { revision, compacted, ..end }).await
@@ -380,11 +380,11 @@ impl<'s> RestoreSession<'s> {
 
     /// Makes the data visible to reads. Returns the newest revision.
     async fn make_visible(&self, end: RestoreEnd) -> Result<i64, Status> {
-        let before = read_revision::take(&self.context.sequencer, timeouts()).await?.revision;
+        let before = read_revision::take(&self.context.sequencer, step()).await?.revision;
         // If this is repeated, the newest revision is `end.revision` already.
         let revision = if before > end.revision { before + 1 } else { end.revision };
         until_known(false, |_| skip_to(&self.context.sequencer, revision)).await?;
-        let newest = read_revision::take(&self.context.sequencer, timeouts()).await?;
+        let newest = read_revision::take(&self.context.sequencer, step()).await?;
         if end.compacted > newest.compacted {
             self.compact(end.compacted).await?;
         }
@@ -417,7 +417,7 @@ impl<'s> RestoreSession<'s> {
             let key = user_key(&key);
             let is_known = |range: &LeaseRange| range.start <= key && (range.end.is_empty() || key < range.end);
             if !ranges.iter().any(is_known) {
-                let route = self.context.regions.find(&key, timeouts()).await?;
+                let route = self.context.regions.find(&key, step()).await?;
                 ranges.push(LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() });
             }
         }
@@ -428,7 +428,7 @@ impl<'s> RestoreSession<'s> {
     }
 
     async fn grant_once(&self, id: i64, op: &region_request::Op, again: bool) -> Result<(), Status> {
-        match lease::call_lease_region(self.context, id, op, timeouts()).await? {
+        match lease::call_lease_region(self.context, id, op, step()).await? {
             region_response::Result::GrantLease(_) => Ok(()),
             region_response::Result::Error(error) if again && error.message == error::LEASE_EXISTS.message => Ok(()),
             other => Err(unexpected(other)),
@@ -451,12 +451,12 @@ fn with_bump(end: RestoreEnd) -> RestoreEnd {
 
 /// Fails unless the cluster is new. Returns the sequencer's epoch and newest revision.
 async fn must_be_empty(context: &Arc<ProxyContext>) -> Result<(u64, i64), Status> {
-    let timeouts = timeouts();
-    let bound = read_revision::take(&context.sequencer, timeouts).await?;
+    let call = step();
+    let bound = read_revision::take(&context.sequencer, call).await?;
     let begun = (context.sequencer.max_seen_revision().0, bound.revision);
     let keys = loaded_keys::count(context).await?;
     let leases: usize =
-        list::list_in(context, all_leases(), timeouts).await?.iter().map(|response| response.leases.len()).sum();
+        list::list_in(context, all_leases(), call).await?.iter().map(|response| response.leases.len()).sum();
     let users = crate::backup::users(context).await?.user_names().len();
     // At the first revision there is nothing yet that a compaction could discard.
     let is_compacted = bound.compacted > Revision::INITIAL.0;
@@ -475,7 +475,7 @@ async fn must_be_empty(context: &Arc<ProxyContext>) -> Result<(u64, i64), Status
 
 /// Fails if a client has written since [`must_be_empty`] returned these.
 async fn must_be_unwritten(context: &ProxyContext, (epoch, revision): (u64, i64)) -> Result<(), Status> {
-    let bound = read_revision::take(&context.sequencer, timeouts()).await?;
+    let bound = read_revision::take(&context.sequencer, step()).await?;
     // A new sequencer starts above the previous one, even if there were no writes.
     if context.sequencer.max_seen_revision().0 == epoch && bound.revision != revision {
         return Err(Status::aborted(WRITTEN));
@@ -485,7 +485,7 @@ async fn must_be_unwritten(context: &ProxyContext, (epoch, revision): (u64, i64)
 
 /// Has the sequencer skip all revisions up to `revision`.
 async fn skip_to(numbers: &RevisionClient, revision: i64) -> Result<(), Status> {
-    if read_revision::take(numbers, timeouts()).await?.revision >= revision {
+    if read_revision::take(numbers, step()).await?.revision >= revision {
         return Ok(());
     }
     let (sender, receiver) = oneshot::channel();
@@ -509,7 +509,7 @@ async fn put_in(regions: Arc<RegionClient>, queue: Bytes, request: RestoreReques
     let mut attempt = 1;
     loop {
         let region_call = RegionCall { anchor: &anchor, within, op: &op };
-        let asked = regions.call(region_call, timeouts().reporting_lost_regions()).await;
+        let asked = regions.call(region_call, step().reporting_lost_regions()).await;
         let region_request::Op::Restore(request) = &mut op else { unreachable!("built above") };
         match asked {
             Ok(region_response::Result::Restore(_)) => return Ok(SentPart { queue, left: None }),

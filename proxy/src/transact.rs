@@ -38,7 +38,7 @@ use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
 use braid_proto::service::BoxFuture;
 use braid_proto::span::txn_writes;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::retry;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::eval::{EFFECT_BYTES_MAX, EvalRequest};
@@ -83,17 +83,17 @@ impl From<EtcdError> for TxnAttemptError {
 pub async fn run(
     context: &Arc<ProxyContext>,
     request: EvalRequest,
-    mut timeouts: Timeouts,
+    mut call: RequestContext,
 ) -> Result<region_response::Result, Status> {
     if matches!(&request, EvalRequest::Txn(txn) if !txn_writes(txn)) {
         // It takes no locks, so it can end with its client.
-        return Box::pin(attempts(context, &request, timeouts.reporting_lost_regions())).await;
+        return Box::pin(attempts(context, &request, call.reporting_lost_regions())).await;
     }
     let request = Arc::new(request);
     loop {
         // Also the first time: a region may have let it wait for a large delete, before it found it too large.
-        timeouts = timeouts.prolonged();
-        match DetachableTxn::begin(context, &request, timeouts.restarting())?.await {
+        call.timeouts = call.timeouts.prolonged();
+        match DetachableTxn::begin(context, &request, call.reporting_large_deletes())?.await {
             // Nothing has happened. The region says so only every few seconds, which is the pause.
             Err(status) if status.message() == LARGE_DELETE_RUNNING => {}
             ended => return ended,
@@ -114,14 +114,14 @@ impl<'a> DetachableTxn<'a> {
     fn begin(
         context: &'a Arc<ProxyContext>,
         request: &'a Arc<EvalRequest>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<Self, Status> {
         // Counted in addition to its request, which ends when the client disconnects, while this goes on.
         let ticket = context.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
         let (own_context, own_request) = (Arc::clone(context), Arc::clone(request));
         let work = async move {
             let _ticket = ticket;
-            attempts(&own_context, &own_request, timeouts.reporting_lost_regions()).await
+            attempts(&own_context, &own_request, call.reporting_lost_regions()).await
         };
         Ok(Self { work: Some(Box::pin(work)), request, budget: context.budget() })
     }
@@ -159,9 +159,9 @@ impl Drop for DetachableTxn<'_> {
 pub async fn delete(
     context: &Arc<ProxyContext>,
     request: EvalRequest,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<DeleteRangeResponse, Status> {
-    match run(context, request, timeouts).await? {
+    match run(context, request, call).await? {
         region_response::Result::DeleteRange(response) => Ok(response),
         other => Err(unexpected(other)),
     }
@@ -170,16 +170,16 @@ pub async fn delete(
 async fn attempts(
     context: &Arc<ProxyContext>,
     request: &EvalRequest,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<region_response::Result, Status> {
     metrics::counter!("braid_proxy_spread_txns_total").increment(1);
     let _entered = context.txn_hints.concurrency.enter();
     let mut attempt = 0;
     loop {
-        match single_region_or_two_phase(context, request, attempt > 0, timeouts).await {
+        match single_region_or_two_phase(context, request, attempt > 0, call).await {
             Ok(response) => return Ok(response),
             Err(TxnAttemptError::Final(status)) => return Err(status),
-            Err(TxnAttemptError::Retry(_)) if timeouts.is_over() => return Err(error::TIMEOUT.into()),
+            Err(TxnAttemptError::Retry(_)) if call.timeouts.is_over() => return Err(error::TIMEOUT.into()),
             Err(TxnAttemptError::Retry(reason)) => {
                 let _wait = trace::wait(RequestPhase::Retry);
                 metrics::counter!("braid_proxy_spread_retries_total", "reason" => reason).increment(1);
@@ -199,15 +199,15 @@ async fn single_region_or_two_phase(
     context: &Arc<ProxyContext>,
     request: &EvalRequest,
     again: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<region_response::Result, TxnAttemptError> {
     let plan = TxnPlan::of(request);
     if let EvalRequest::Txn(txn) = request
-        && let Some(response) = single_region::run(context, txn, &plan, timeouts).await?
+        && let Some(response) = single_region::run(context, txn, &plan, call).await?
     {
         return Ok(region_response::Result::Txn(response));
     }
-    Box::pin(two_phase::run(context, request, &plan, again, timeouts)).await
+    Box::pin(two_phase::run(context, request, &plan, again, call)).await
 }
 
 /// The error for a transaction that names too much. ResourceExhausted, as gRPC uses for messages that are too large: a retry

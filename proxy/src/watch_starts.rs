@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use braid_placement_client::RevisionClient;
 use braid_proto::election_timing::plus_round_trips;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::sabotage;
@@ -108,7 +108,9 @@ impl WatchStarts {
             }
             // There is nothing else to begin at.
             loop {
-                match read_revision::take(&starts.sequencer, Timeouts::within(plus_round_trips(CHECK_INTERVAL))).await {
+                match read_revision::take(&starts.sequencer, RequestContext::internal(plus_round_trips(CHECK_INTERVAL)))
+                    .await
+                {
                     Ok(bound) => return bound,
                     Err(error) => tracing::warn!(error = error.message, "watches are waiting for the sequencer"),
                 }

@@ -13,7 +13,7 @@ use braid_proto::pb::{
     BackupBlock, BackupBlockTxns, KeyVersion, RegionEpoch, RegionResponse, RestoredTxn, VersionsRequest,
     VersionsResponse, region_response,
 };
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_core::view::Damaged;
 use prost::Message as _;
 use tokio::sync::Semaphore;
@@ -51,9 +51,9 @@ pub async fn serve(
     if hold {
         return page_response(VersionsResponse { floor: boundary.floor(), ..VersionsResponse::default() });
     }
-    let timeouts = Timeouts::within(timeout);
+    let catch_up = RequestContext::internal(timeout);
     let keys = KeyRange { start, end };
-    let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, permits: &PAGES };
+    let params = ReadParams { keys, epoch, revision, deadline: catch_up.deadline(), catch_up, permits: &PAGES };
     let before = before.map(|place| (place.revision, place.sub));
     let page = replica_scan::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
         let Some(compacted) = block_compacted else {

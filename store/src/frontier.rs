@@ -27,6 +27,7 @@ use braid_proto::pb::{
     FrontierRequest, FrontierResponse, Refusal, RegionEpoch, RegionResponse, TxnEffect, refusal as refused,
     region_request, region_response,
 };
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::RegionCall;
 use braid_store_client::retry;
@@ -250,7 +251,7 @@ async fn query_leader(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
             .and_then(|response| response.result),
         (None, (_, Some(leader))) => query_once(region, leader, wanted).await,
         // Behind a broken link raft knows no leader, although requests reach one.
-        (None, (_, None)) => call_leader(region, wanted, Timeouts::within(LEADER_WAIT_MAX)).await,
+        (None, (_, None)) => call_leader(region, wanted, RequestContext::internal(LEADER_WAIT_MAX)).await,
     };
     match response {
         Some(region_response::Result::Frontier(response)) => LeaderReply::Confirmed(response),
@@ -262,20 +263,16 @@ async fn query_leader(region: &Arc<RegionPeer>, wanted: i64) -> LeaderReply {
 }
 
 async fn query_once(region: &RegionPeer, leader: StoreId, wanted: i64) -> Option<region_response::Result> {
-    let (cluster, timeouts) = (&region.context().cluster, Timeouts::within(plus_round_trips(RESPONSE_TIMEOUT)));
+    let (cluster, call) = (&region.context().cluster, RequestContext::internal(plus_round_trips(RESPONSE_TIMEOUT)));
     if cluster.local(leader).is_none() && cluster.address(leader).is_none() {
         // This process has not needed that store before. This way it learns the address.
-        return call_leader(region, wanted, timeouts).await;
+        return call_leader(region, wanted, call).await;
     }
-    match cluster
-        .call_store(leader, &region.handle().region(), &frontier_request(region, wanted), timeouts)
-        .await
-        .ok()?
-    {
+    match cluster.call_store(leader, &region.handle().region(), &frontier_request(region, wanted), call).await.ok()? {
         // This replica has missed a split, a merge or a handover. Without an answer, its readers would take it for cut off, and get old
         // data.
         region_response::Result::Refusal(Refusal { reason: Some(reason) }) if points_elsewhere(&reason) => {
-            call_leader(region, wanted, timeouts).await
+            call_leader(region, wanted, call).await
         }
         response => Some(response),
     }
@@ -295,8 +292,8 @@ fn points_elsewhere(reason: &refused::Reason) -> bool {
 pub async fn confirm_newest(region: &RegionPeer, auth_version: Option<u64>) -> Option<i64> {
     let leader = leader(region).1?;
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
-    let timeouts = Timeouts { auth_version, ..Timeouts::within(NEWEST_TIMEOUT) };
-    match region.context().cluster.call_store(leader, &region.handle().region(), &op, timeouts).await {
+    let call = RequestContext::authorized(Timeouts::within(NEWEST_TIMEOUT), auth_version);
+    match region.context().cluster.call_store(leader, &region.handle().region(), &op, call).await {
         Ok(region_response::Result::Frontier(response)) => {
             let is_applied = response.index <= region.handle().applied_index();
             sabotage!(Q3, let is_applied = true);
@@ -346,7 +343,7 @@ pub async fn serve(
             Err(_) => refusal(timed_out("writes at or below the revision are still in progress")),
         },
         None if request.leader => region.reject_not_leader(),
-        None if wanted > 0 => match wait_for(&region, wanted, Timeouts::within(timeout)).await {
+        None if wanted > 0 => match wait_for(&region, wanted, RequestContext::internal(timeout)).await {
             true => frontier_response(local_frontier(&region), 0),
             false if region.is_destroyed() => refusal(region.destroyed_refusal()),
             false => refusal(timed_out("this replica has not caught up to the revision yet")),
@@ -415,13 +412,13 @@ fn broadcast_commit_index(region: &RegionPeer, applied: u64, promised: &RegionRe
 
 /// Waits until this replica has everything up to `wanted`, a revision that the sequencer has assigned. False: not in time, or the replica
 /// is destroyed.
-pub async fn wait_for(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts) -> bool {
+pub async fn wait_for(region: &Arc<RegionPeer>, wanted: i64, call: RequestContext) -> bool {
     let reached = async {
         let mut attempt = 0;
         while !covers(region, wanted) {
             let response = match region.with_pipeline(|pipeline, _| pipeline.leading()) {
                 Some(term) => promise_at(region, wanted, term).await.result,
-                None => call_leader(region, wanted, timeouts).await,
+                None => call_leader(region, wanted, call).await,
             };
             let Some(region_response::Result::Frontier(response)) = response else {
                 // The leader has changed, or there is none at the moment.
@@ -436,17 +433,17 @@ pub async fn wait_for(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts)
     tokio::select! {
         biased;
         () = region.destroyed() => false,
-        reached = timeout_at(timeouts.deadline, reached) => reached.is_ok(),
+        reached = timeout_at(call.deadline(), reached) => reached.is_ok(),
     }
 }
 
 /// Asks the region's leader, wherever it is now. `None` if it does not answer in time, or the region was merged into another one.
-async fn call_leader(region: &RegionPeer, at_least: i64, timeouts: Timeouts) -> Option<region_response::Result> {
+async fn call_leader(region: &RegionPeer, at_least: i64, call: RequestContext) -> Option<region_response::Result> {
     let anchor = region.handle().region().start.clone();
     let op = frontier_request(region, at_least);
     let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
     let cluster = &region.context().cluster;
-    let response = cluster.call(region_call, timeouts).await.ok()?;
+    let response = cluster.call(region_call, call).await.ok()?;
     // A replica that was removed before a merge may not know of either. The index in the answer is one of another log then, and may be
     // lower than what is applied here.
     let answered = cluster.router.find_cached(&anchor)?;
@@ -532,7 +529,7 @@ mod tests {
     async fn the_log_of_another_region_proves_nothing() {
         let test_store = behind(7);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
-        let max_seen_revision = call_leader(&region, WANTED, Timeouts::within(Duration::from_secs(60))).await;
+        let max_seen_revision = call_leader(&region, WANTED, RequestContext::internal(Duration::from_secs(60))).await;
         assert!(max_seen_revision.is_none(), "{max_seen_revision:?}");
         test_store.close().await;
     }

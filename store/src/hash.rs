@@ -9,7 +9,7 @@ use std::time::Duration;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Audit, FrontierRequest, HashRequest, RegionEpoch, RegionResponse, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
 
@@ -34,7 +34,7 @@ pub async fn serve(
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> RegionResponse {
-    let timeouts = Timeouts::within(timeout);
+    let call = RequestContext::internal(timeout);
     if request.at_leader {
         // A confirmed leader has applied everything that was acknowledged before this request.
         let question = FrontierRequest { leader: true, ..FrontierRequest::default() };
@@ -44,13 +44,14 @@ pub async fn serve(
         }
     }
     let catch_up = match request.catch_up_ms {
-        0 => timeouts,
-        ms => Timeouts::within(timeout.min(Duration::from_millis(ms.into()))),
+        0 => call,
+        ms => RequestContext::internal(timeout.min(Duration::from_millis(ms.into()))),
     };
     let HashRequest { revision, boundary, start, end, piece_bytes, .. } = request.clone();
     let is_piece = piece_bytes > 0;
     let permits = if is_piece { &PIECE_SCANS } else { &SCANS };
-    let params = ReadParams { keys: KeyRange { start, end }, epoch, revision, timeouts, catch_up, permits };
+    let params =
+        ReadParams { keys: KeyRange { start, end }, epoch, revision, deadline: call.deadline(), catch_up, permits };
     let (all, applied_index) = (Arc::clone(&regions), region.handle().applied_index());
     let hash = replica_scan::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, go_on| {
         if request.audit.is_some() {

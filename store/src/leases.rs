@@ -11,7 +11,8 @@ use braid_proto::pb::{
     RegionResponse, RegisterLeaseRequest, RevokeLeaseResponse, region_request, region_response,
 };
 use braid_proto::service::BoxFuture;
-use braid_store_client::deadline::{Timeouts, in_time_for};
+use braid_store_client::RequestContext;
+use braid_store_client::deadline::in_time_for;
 use braid_store_client::locks::LockHints;
 use braid_store_client::read_revision;
 use braid_store_client::regions::RegionCall;
@@ -193,15 +194,17 @@ pub async fn register(region: Weak<RegionPeer>, request: u64, id: i64, range: Ke
     let op = region_request::Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range) });
     let anchor = lease_key(id);
     let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
-    let registered =
-        match cluster.call(region_call, Timeouts::within(election_timing::plus_elections(REGISTER_TIMEOUT))).await {
-            Ok(region_response::Result::RegisterLease(response)) if response.found => RegisterOutcome::Found,
-            Ok(region_response::Result::RegisterLease(_)) => RegisterOutcome::Missing,
-            other => {
-                tracing::debug!(?other, lease = id, "the lease's region did not confirm whether the lease exists");
-                RegisterOutcome::NoResponse
-            }
-        };
+    let registered = match cluster
+        .call(region_call, RequestContext::internal(election_timing::plus_elections(REGISTER_TIMEOUT)))
+        .await
+    {
+        Ok(region_response::Result::RegisterLease(response)) if response.found => RegisterOutcome::Found,
+        Ok(region_response::Result::RegisterLease(_)) => RegisterOutcome::Missing,
+        other => {
+            tracing::debug!(?other, lease = id, "the lease's region did not confirm whether the lease exists");
+            RegisterOutcome::NoResponse
+        }
+    };
     if let Some(region) = region.upgrade() {
         region.with_pipeline(|pipeline, effects| pipeline.on_lease_registered(id, request, registered, effects));
     }
@@ -217,14 +220,14 @@ pub fn revoked(
     timeout: Duration,
 ) -> BoxFuture<RegionResponse> {
     let (cluster, sequencer) = (Arc::clone(&region.context().cluster), region.context().sequencer.clone());
-    let timeouts = Timeouts::within(in_time_for(timeout));
+    let call = RequestContext::internal(in_time_for(timeout));
     let gone = async move {
         let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once: false });
         let anchor = lease_key(id);
-        let state = cluster.call(RegionCall { anchor: &anchor, within: |_: &_| true, op: &op }, timeouts).await;
+        let state = cluster.call(RegionCall { anchor: &anchor, within: |_: &_| true, op: &op }, call).await;
         // If the state is that of a living lease, it was granted since.
         let Ok(region_response::Result::LeaseState(_)) = state else { return None };
-        let revision = read_revision::take(&sequencer, timeouts).await.ok()?.revision;
+        let revision = read_revision::take(&sequencer, call).await.ok()?.revision;
         Some(RegionResponse {
             result: Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision })),
             phases: None,
@@ -258,9 +261,9 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     let ranges: Vec<KeyRange> = ranges.into_iter().map(range).collect();
     let carried_out = async {
         let _turn = context.permits.acquire().await;
-        let timeouts = Timeouts::within(revoke_timeout(election_timing::current())).reporting_lost_regions();
+        let call = RequestContext::internal(revoke_timeout(election_timing::current())).reporting_lost_regions();
         let confirm = || is_revoking(Weak::clone(&region), id).boxed();
-        revoke::delete_lease_keys(&cluster, &context.hints, &context.large, id, &ranges, &confirm, timeouts).await
+        revoke::delete_lease_keys(&cluster, &context.hints, &context.large, id, &ranges, &confirm, call).await
     };
     let ended = tokio::select! {
         biased;

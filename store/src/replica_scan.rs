@@ -15,7 +15,7 @@ use braid_host::at_low_priority;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_core::pipeline::{delete_in_progress, timed_out};
 use braid_store_core::view::Damaged;
 use tokio::sync::Semaphore;
@@ -38,10 +38,10 @@ pub struct ReadParams {
     pub epoch: RegionEpoch,
     /// The replica must have everything up to this revision.
     pub revision: i64,
-    /// How long the caller waits.
-    pub timeouts: Timeouts,
-    /// How long the replica may take to catch up.
-    pub catch_up: Timeouts,
+    /// Until when the caller waits.
+    pub deadline: Instant,
+    /// The context in which the replica catches up, with the time limit for that.
+    pub catch_up: RequestContext,
     /// Limits how many reads run at the same time.
     pub permits: &'static Semaphore,
 }
@@ -63,14 +63,14 @@ where
 {
     admit(&region, &params)?;
     let region = caught_up(regions, region, &params).await?;
-    let Ok(Ok(place)) = timeout_at(params.timeouts.deadline, params.permits.acquire()).await else {
+    let Ok(Ok(place)) = timeout_at(params.deadline, params.permits.acquire()).await else {
         return Err(Box::new(refusal(timed_out("too many ranges are being read"))));
     };
     let cancel_guard = CancelGuard::default();
     let still_asked = cancel_guard.is_wanted_fn();
     let scan = move || {
         let _place = place;
-        let go_on = || still_asked() && Instant::now() < params.timeouts.deadline;
+        let go_on = || still_asked() && Instant::now() < params.deadline;
         now(&region, &params, |snapshot, range| read(snapshot, range, &go_on))
     };
     match at_low_priority(scan).await {
@@ -168,8 +168,9 @@ mod tests {
             region.data().apply(&[], &rows, &[], WriteBatch::default()).expect("applied");
         };
         let (keys, epoch) = (KeyRange::default(), RegionEpoch::default());
-        let timeouts = Timeouts::within(Duration::from_secs(30));
-        let params = ReadParams { keys, epoch, revision: 1_000, timeouts, catch_up: timeouts, permits: &PLACES };
+        let catch_up = RequestContext::internal(Duration::from_secs(30));
+        let params =
+            ReadParams { keys, epoch, revision: 1_000, deadline: catch_up.deadline(), catch_up, permits: &PLACES };
         apply_chunk(0);
         let mut read = Box::pin(caught_up(&store.regions, Arc::clone(&region), &params));
         assert!(futures::poll!(&mut read).is_pending());

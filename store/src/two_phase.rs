@@ -9,7 +9,7 @@ use braid_proto::pb::{
     CommitRequest, HoldRequest, HoldResponse, LockToken, OutcomeRequest, OutcomeResponse, RegionEpoch, RegionResponse,
     TxnId, TxnShare, outcome_response, region_request, region_response,
 };
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::regions::RegionCall;
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{CONFIRM_INTERVAL_MS, TxnOutcome};
@@ -60,7 +60,7 @@ pub async fn deliver(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, rev
         let cluster = Arc::clone(&region.context().cluster);
         drop(region);
         let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
-        let response = cluster.call(region_call, Timeouts::within(plus_round_trips(DELIVER_TIMEOUT))).await;
+        let response = cluster.call(region_call, RequestContext::internal(plus_round_trips(DELIVER_TIMEOUT))).await;
         let Some(region) = record.upgrade() else { return };
         if region.pipeline().leading() != Some(term) {
             return;
@@ -100,8 +100,11 @@ pub async fn check_txn_status(region: &RegionPeer, request: TxnStatusQuery) -> b
         blocks_nothing: pipeline.blocks_nothing(token),
     }));
     let region_call = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
-    let response =
-        region.context().cluster.call(region_call, Timeouts::within(plus_round_trips(TXN_STATUS_TIMEOUT))).await;
+    let response = region
+        .context()
+        .cluster
+        .call(region_call, RequestContext::internal(plus_round_trips(TXN_STATUS_TIMEOUT)))
+        .await;
     let Ok(region_response::Result::Outcome(response)) = response else {
         tracing::debug!(region = %region.id(), answer = ?response, "the transaction's primary region is not responding");
         return false;

@@ -7,6 +7,7 @@ use braid_common::budget::{MemoryCharge, Overhead, WRITE_COPIES, is_rejection, i
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::backoff::Backoff;
@@ -57,11 +58,11 @@ impl RequestMemory {
         &mut self,
         context: &ProxyContext,
         timeouts: Timeouts,
-        attempt: impl Fn(Timeouts) -> Attempt,
+        attempt: impl Fn() -> Attempt,
     ) -> Result<T, Status> {
         let mut wait = MemoryWait::default();
         loop {
-            let shortage = match attempt(timeouts.reporting_shortage()).await {
+            let shortage = match attempt().await {
                 Err(status) if is_shortage(&status) => status,
                 answer => return answer,
             };
@@ -102,7 +103,7 @@ pub async fn refuse_if_too_large(
     context: &ProxyContext,
     status: Status,
     mut parts: BoxStream<'_, Result<RangeResponse, Status>>,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Status {
     if !is_shortage(&status) {
         return status;
@@ -115,7 +116,7 @@ pub async fn refuse_if_too_large(
         return status;
     }
     // Half of the time is left for another attempt.
-    let until = now + timeouts.renewed().deadline.saturating_duration_since(now) / 2;
+    let until = now + call.renewed().deadline().saturating_duration_since(now) / 2;
     while budget.fits_alone(bytes) {
         match timeout_at(until, parts.next()).await {
             Ok(Some(Ok(part))) => bytes += part.kvs.iter().map(kv_bytes).sum::<usize>(),

@@ -22,7 +22,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{PAGES_READY, PageSink, history_hold, leases, must_be_whole, overtaken, read_in_order, timeouts, users};
+use super::{
+    PAGES_READY, PageSink, history_hold, leases, must_be_whole, overtaken, read_in_order, step, timeouts, users,
+};
 use crate::audit::{self, Pollers};
 use crate::auth::RightsAge;
 use crate::backup::settings;
@@ -73,7 +75,7 @@ impl Archival for ArchivalService {
         let KeepHistoryRequest { revision, all_cuts } = request.into_inner();
         must_be_whole(&self.context).await?;
         let context = Arc::clone(&self.context);
-        let bound = read_revision::take(&context.sequencer, timeouts()).await?;
+        let bound = read_revision::take(&context.sequencer, step()).await?;
         let revision = if revision == 0 { bound.revision } else { revision };
         if revision < 0 || revision > bound.revision {
             return Err(Status::invalid_argument(format!(
@@ -216,7 +218,7 @@ fn check_destination_name(name: &str) -> Result<(), Status> {
 
 /// The start keys of all regions but the first.
 async fn cuts(context: &ProxyContext) -> Result<Vec<Bytes>, Status> {
-    let found = context.regions.split_by_region(&KeyRange::user(b"", &[0]), timeouts()).await?;
+    let found = context.regions.split_by_region(&KeyRange::user(b"", &[0]), step()).await?;
     let starts = found.iter().skip(1).filter_map(|(_, piece)| strip_user(&piece.start));
     // As the end of a part, the first possible key would mean that it has no end.
     Ok(starts.filter(|start| start[..] != [0]).collect())

@@ -19,6 +19,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{HashKvRequest, HashKvResponse, ResponseHeader};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{HashRequest, StatusRequest, region_request, region_response};
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision;
 use braid_store_client::regions::{CallError, RegionCall};
@@ -52,17 +53,17 @@ pub async fn hash_kv(
     request: HashKvRequest,
     metadata: &MetadataMap,
 ) -> Result<HashKvResponse, Status> {
-    let overall = Timeouts::of(metadata, UNLIMITED).reporting_lost_regions();
+    let overall = RequestContext::authorized(Timeouts::of(metadata, UNLIMITED), None).reporting_lost_regions();
     // Starting again is no progress.
-    let timeouts = for_one_step(overall);
+    let call = for_one_step(overall);
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&context.sequencer, context.timeouts(metadata)).await?;
+        let bound = read_revision::take(&context.sequencer, overall.with_timeouts(context.timeouts(metadata))).await?;
         let revision = bound.read_at(request.revision)?;
         let compact_revision = match bound.compacted {
             0 => NEVER_COMPACTED,
             // Only if the client names the revision. Others use the newest one, to learn what is compacted.
-            compacted if compacted == request.revision => compacted_before(context, compacted, timeouts).await?,
+            compacted if compacted == request.revision => compacted_before(context, compacted, call).await?,
             compacted => compacted,
         };
         let hashed = tokio::select! {
@@ -79,20 +80,20 @@ pub async fn hash_kv(
                     hash_revision: revision,
                 });
             }
-            Err(status) if is_etcd_error(&status, error::COMPACTED) => back_off(&mut attempt, timeouts).await?,
+            Err(status) if is_etcd_error(&status, error::COMPACTED) => back_off(&mut attempt, call).await?,
             Err(status) => return Err(status),
         }
     }
 }
 
-fn for_one_step(overall: Timeouts) -> Timeouts {
-    Timeouts { deadline: overall.deadline.min(Timeouts::within(HASHING_MAX).deadline), ..overall }
+fn for_one_step(overall: RequestContext) -> RequestContext {
+    overall.with_deadline(overall.deadline().min(Timeouts::within(HASHING_MAX).deadline))
 }
 
 /// The revision that was compacted before `compacted`, the newest compacted one. Builds before 0.1.0 did not record it; then it is
 /// `compacted` itself, as in an etcd that has been restarted since.
-async fn compacted_before(context: &ProxyContext, compacted: i64, timeouts: Timeouts) -> Result<i64, Status> {
-    let status = context.placement.get_status(StatusRequest {}, timeouts.deadline).await;
+async fn compacted_before(context: &ProxyContext, compacted: i64, call: RequestContext) -> Result<i64, Status> {
+    let status = context.placement.get_status(StatusRequest {}, call.deadline()).await;
     let status = status.map_err(|error| match error {
         ClientError::Refused(status) => status,
         ClientError::Unreachable { .. } => error::TIMEOUT.into(),
@@ -108,12 +109,11 @@ fn hash(
     context: &ProxyContext,
     span: KeyRange,
     revision: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> BoxFuture<'_, Result<RangeHash, Status>> {
     Box::pin(async move {
-        let pieces = context.regions.split_by_region(&span, for_one_step(timeouts)).await?;
-        let asked: Vec<_> =
-            pieces.into_iter().map(|(_, piece)| hash_piece(context, piece, revision, timeouts)).collect();
+        let pieces = context.regions.split_by_region(&span, for_one_step(call)).await?;
+        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| hash_piece(context, piece, revision, call)).collect();
         let hashes = futures::stream::iter(asked).buffered(FANOUT);
         hashes.try_fold(RangeHash::default(), |whole, next| async move { Ok(whole.then(next)) }).await
     })
@@ -124,7 +124,7 @@ async fn hash_piece(
     context: &ProxyContext,
     piece: KeyRange,
     revision: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeHash, Status> {
     let op = region_request::Op::Hash(HashRequest {
         revision,
@@ -138,10 +138,10 @@ async fn hash_piece(
     });
     let within = |range: &KeyRange| range.contains_range(&piece);
     let region_call = RegionCall { anchor: &piece.start, within, op: &op };
-    match context.regions.call(region_call, for_one_step(timeouts)).await {
+    match context.regions.call(region_call, for_one_step(call)).await {
         Ok(region_response::Result::Hash(hash)) => Ok(hash.into()),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => hash(context, piece, revision, timeouts).await,
+        Err(CallError::Spread | CallError::TooLarge) => hash(context, piece, revision, call).await,
     }
 }

@@ -1,6 +1,6 @@
 //! Runs a request on the permissions that this proxy knows, and again if they turn out to be outdated (rule A1).
 //!
-//! 1. The request is authorised without asking anybody. It carries the version of the permissions, in its [`Timeouts`].
+//! 1. The request is authorised without asking anybody. It carries the version of the permissions, in its [`RequestContext`].
 //! 2. Every write needs a number from the sequencer, and every linearizable read a bound. If the sequencer has a newer version, the
 //!    request fails with [`OUTDATED_AUTH`], and has had no effect.
 //! 3. The proxy then catches up with placement, and begins again. The client sees none of this.
@@ -11,6 +11,7 @@
 //! case too, before the denial is final.
 
 use braid_proto::error;
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{OUTDATED_AUTH, is_outdated_auth};
 use braid_world::sabotage;
@@ -33,7 +34,7 @@ impl ProxyContext {
         &self,
         rights: RightsAge,
         timeouts: Timeouts,
-        attempt: impl Fn(Timeouts) -> Attempt,
+        attempt: impl Fn(RequestContext) -> Attempt,
     ) -> Result<T, Status> {
         let mut attempts = 0;
         loop {
@@ -41,7 +42,7 @@ impl ProxyContext {
             // Read first, so that the attempt is authorised by this version or a newer one.
             let auth_version = (attempts <= CHECKED_ATTEMPTS).then(|| self.auth.version());
             sabotage!(A1, let auth_version = None);
-            let result = attempt(Timeouts { auth_version, ..timeouts }).await;
+            let result = attempt(RequestContext::authorized(timeouts, auth_version)).await;
             let may_pass =
                 |status: &Status| is_outdated_auth(status) || (rights != RightsAge::Known && is_denial(status));
             let (failure, version) = match (result, auth_version) {
@@ -80,8 +81,8 @@ impl ProxyContext {
     ///
     /// # Errors
     /// [`OUTDATED_AUTH`].
-    pub(crate) fn check_auth_version(&self, timeouts: Timeouts) -> Result<(), Status> {
-        if timeouts.is_auth_outdated(self.sequencer.auth_version()) { Err(OUTDATED_AUTH.into()) } else { Ok(()) }
+    pub(crate) fn check_auth_version(&self, call: RequestContext) -> Result<(), Status> {
+        if call.is_auth_outdated(self.sequencer.auth_version()) { Err(OUTDATED_AUTH.into()) } else { Ok(()) }
     }
 }
 

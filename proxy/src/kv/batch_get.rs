@@ -10,7 +10,8 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, RegionRequest, RegionResponse, region_request, region_response};
 use braid_proto::span::txn_within;
-use braid_store_client::deadline::{Timeouts, is_page};
+use braid_store_client::RequestContext;
+use braid_store_client::deadline::is_page;
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_client::route_table::Route;
 use braid_world::world;
@@ -33,7 +34,7 @@ pub async fn get_all(
     context: &ProxyContext,
     ranges: &[&RangeRequest],
     revision: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Vec<Option<RangeResponse>>, Status> {
     let mut regions = BTreeMap::new();
     let has_many = ranges.iter().filter(|get| !get.range_end.is_empty()).count() > world::limit(UNBATCHED_RANGES_MAX);
@@ -43,7 +44,7 @@ pub async fn get_all(
         if !may_batch || span.is_empty() {
             continue;
         }
-        let route = context.regions.find(&span.start, timeouts).await?;
+        let route = context.regions.find(&span.start, call).await?;
         if route.range.contains_range(&span) {
             regions.entry(route.region).or_insert(GetsInRegion { route, places: Vec::new() }).places.push(at);
         }
@@ -54,7 +55,7 @@ pub async fn get_all(
     }
     // A key that is alone costs less as a plain read.
     stores.retain(|_, parts| parts.len() > 1 || parts[0].places.len() > 1);
-    let gets = BatchGet { context, ranges, revision, timeouts: timeouts.reporting_lost_regions() };
+    let gets = BatchGet { context, ranges, revision, call: call.reporting_lost_regions() };
     let asked: Vec<_> = stores.values().map(|parts| gets.of_store(parts)).collect();
     let answers = try_join_all(asked).await?;
     let mut all = vec![None; ranges.len()];
@@ -78,7 +79,7 @@ struct BatchGet<'a> {
     context: &'a ProxyContext,
     ranges: &'a [&'a RangeRequest],
     revision: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 }
 
 impl BatchGet<'_> {
@@ -102,13 +103,12 @@ impl BatchGet<'_> {
             let (now, then) = (self.context.regions.router.find_cached(&anchor), &parts[0].route);
             now.is_some_and(|now| (now.region, now.epoch) == (then.region, then.epoch))
         };
-        let served =
-            match self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts).await {
-                Ok(region_response::Result::Together(answer)) => answer.responses,
-                Err(CallError::Spread | CallError::TooLarge) => Vec::new(),
-                Ok(other) => return Err(unexpected(other)),
-                Err(CallError::Failed(status)) => return Err(status),
-            };
+        let served = match self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.call).await {
+            Ok(region_response::Result::Together(answer)) => answer.responses,
+            Err(CallError::Spread | CallError::TooLarge) => Vec::new(),
+            Ok(other) => return Err(unexpected(other)),
+            Err(CallError::Failed(status)) => return Err(status),
+        };
         let mut served = served.into_iter();
         let asked: Vec<_> = parts.iter().map(|part| self.of_region(part, served.next().unwrap_or_default())).collect();
         try_join_all(asked).await
@@ -133,7 +133,7 @@ impl BatchGet<'_> {
         let op = region_request::Op::Txn(self.txn(part));
         let region_request::Op::Txn(txn) = &op else { unreachable!("built above") };
         let (anchor, within) = (user_key(&self.ranges[part.places[0]].key), |range: &KeyRange| txn_within(txn, range));
-        self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.timeouts.renewed()).await
+        self.context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, self.call.renewed()).await
     }
 
     fn txn(&self, part: &GetsInRegion) -> TxnRequest {

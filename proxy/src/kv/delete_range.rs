@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 use crate::transact;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision;
 use braid_store_client::regions::{CallError, RegionCall};
 
@@ -24,26 +24,26 @@ use braid_store_client::regions::{CallError, RegionCall};
 pub async fn delete_range(
     context: &Arc<ProxyContext>,
     request: DeleteRangeRequest,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<DeleteRangeResponse, Status> {
     validate::delete_range(&request)?;
     validate::size(&request, context.config.max_request_bytes)?;
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let revision = read_revision::take(&context.sequencer, timeouts).await?.revision;
+        let revision = read_revision::take(&context.sequencer, call).await?.revision;
         let header = Some(ResponseHeader { revision, ..Default::default() });
         return Ok(DeleteRangeResponse { header, ..Default::default() });
     }
     let op = region_request::Op::DeleteRange(request);
     let within = |range: &KeyRange| range.contains_range(&span);
     let region_call = RegionCall { anchor: &span.start, within, op: &op };
-    match context.regions.call(region_call, timeouts).await {
+    match context.regions.call(region_call, call).await {
         Ok(region_response::Result::DeleteRange(response)) => Ok(response),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
         Err(CallError::Spread | CallError::TooLarge) => {
             let region_request::Op::DeleteRange(request) = op else { unreachable!("built above") };
-            transact::delete(context, EvalRequest::DeleteRange(request), timeouts).await
+            transact::delete(context, EvalRequest::DeleteRange(request), call).await
         }
     }
 }

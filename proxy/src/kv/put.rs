@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::context::ProxyContext;
 use crate::store_response::unexpected;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::regions::{CallError, RegionCall};
 
 /// A put. All attempts share it.
@@ -35,13 +35,13 @@ impl PreparedPut {
     ///
     /// # Errors
     /// The same as etcd's.
-    pub async fn send(&self, context: &ProxyContext, timeouts: Timeouts) -> Result<PutResponse, Status> {
+    pub async fn send(&self, context: &ProxyContext, call: RequestContext) -> Result<PutResponse, Status> {
         validate::put(self.request())?;
         if self.size > context.config.max_request_bytes {
             return Err(error::REQUEST_TOO_LARGE.into());
         }
         let region_call = RegionCall { anchor: &self.anchor, within: |_: &_| true, op: &self.op };
-        match context.regions.call(region_call, timeouts).await {
+        match context.regions.call(region_call, call).await {
             Ok(region_response::Result::Put(response)) => Ok(response),
             Ok(other) => Err(unexpected(other)),
             Err(CallError::Failed(status)) => Err(status),

@@ -34,7 +34,7 @@ use crate::context::ProxyContext;
 use crate::read_state::page_counts::CountedRanges;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_client::retry;
@@ -53,12 +53,12 @@ type RoutedRange = (Arc<Route>, KeyRange);
 pub async fn range(
     context: &ProxyContext,
     mut request: RangeRequest,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     validate::range(&request)?;
     if request.serializable {
         // Boxed, like the code below: each case needs its own space, and most requests need none of it.
-        match Box::pin(serializable::range(context, &request, timeouts)).await {
+        match Box::pin(serializable::range(context, &request, call)).await {
             // The replicas have not reached this revision. Whether it is in the future is for the leaders to decide. Or the replicas lag so
             // far that what they could return has been compacted.
             Err(status) if is_etcd_error(&status, error::FUTURE_REVISION) || overtaken(&status, request.revision) => {
@@ -69,7 +69,7 @@ pub async fn range(
     }
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let bound = read_revision::take(&context.sequencer, timeouts).await?;
+        let bound = read_revision::take(&context.sequencer, call).await?;
         bound.read_at(request.revision)?;
         let header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
         return Ok(RangeResponse { header, ..Default::default() });
@@ -81,18 +81,18 @@ pub async fn range(
         && request.revision <= 0
         && !context.regions.has_local()
         && let Some(bound) =
-            context.get_bounds.take(|| read_revision::request(&context.sequencer), timeouts.deadline).await
+            context.get_bounds.take(|| read_revision::request(&context.sequencer), call.deadline()).await
     {
-        context.check_auth_version(timeouts)?;
-        match read_region(context, &span, request, ReadPoint { read_at: bound.revision, floor: 0 }, timeouts).await {
+        context.check_auth_version(call)?;
+        match read_region(context, &span, request, ReadPoint { read_at: bound.revision, floor: 0 }, call).await {
             Ok(response) => return Ok(response),
             Err((CallError::Failed(status), _)) if !overtaken(&status, 0) => return Err(status),
             Err((_, unanswered)) => request = unanswered,
         }
     }
     if is_busy
-        && let Some(response) = context.regions.try_follower_read(&span, &request, timeouts)
-        && let Ok(response) = timeout_at(timeouts.deadline, response).await
+        && let Some(response) = context.regions.try_follower_read(&span, &request, call)
+        && let Ok(response) = timeout_at(call.deadline(), response).await
     {
         match response.result {
             Some(region_response::Result::Range(response)) => return Ok(response),
@@ -102,11 +102,11 @@ pub async fn range(
             _ => {}
         }
     }
-    match read_region(context, &span, request, ReadPoint::default(), timeouts).await {
+    match read_region(context, &span, request, ReadPoint::default(), call).await {
         Ok(response) => Ok(response),
         Err((CallError::Failed(status), _)) => Err(status),
         Err((CallError::Spread | CallError::TooLarge, request)) => {
-            Box::pin(at_a_bound(context, &request, &span, timeouts)).await
+            Box::pin(at_a_bound(context, &request, &span, call)).await
         }
     }
 }
@@ -121,13 +121,13 @@ async fn at_a_bound(
     context: &ProxyContext,
     request: &RangeRequest,
     span: &KeyRange,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&context.sequencer, timeouts.renewed()).await?;
-        match snapshot(context, request, span, bound, timeouts.after_auth_check()).await {
-            Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
+        let bound = read_revision::take(&context.sequencer, call.renewed()).await?;
+        match snapshot(context, request, span, bound, call.after_auth_check()).await {
+            Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, call.renewed()).await?,
             response => return response,
         }
     }
@@ -143,11 +143,11 @@ pub(crate) fn overtaken(status: &Status, asked: i64) -> bool {
 ///
 /// # Errors
 /// A timeout if the request's time is over: "compacted" would be about a revision that the client never named.
-pub(crate) async fn back_off(attempt: &mut u32, timeouts: Timeouts) -> Result<(), Status> {
+pub(crate) async fn back_off(attempt: &mut u32, call: RequestContext) -> Result<(), Status> {
     let end = Instant::now() + retry::pause(*attempt);
     *attempt += 1;
-    sleep_until(end.min(timeouts.deadline)).await;
-    if timeouts.is_over() { Err(error::TIMEOUT.into()) } else { Ok(()) }
+    sleep_until(end.min(call.deadline())).await;
+    if call.timeouts.is_over() { Err(error::TIMEOUT.into()) } else { Ok(()) }
 }
 
 /// Reads a range at the revision in `request`, or otherwise at the bound.
@@ -159,11 +159,11 @@ pub(crate) async fn snapshot(
     request: &RangeRequest,
     span: &KeyRange,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     let read_at = bound.read_at(request.revision)?;
     let part = RangeRequest { revision: read_at, serializable: false, ..for_each_region(request) };
-    let response = spread_out(context, part, span.clone(), is_continued(request), timeouts).await?;
+    let response = spread_out(context, part, span.clone(), is_continued(request), call).await?;
     let mut response = merge(request, [response]);
     response.header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
     Ok(response)
@@ -178,12 +178,12 @@ pub(crate) async fn next_keys(
     context: &ProxyContext,
     request: RangeRequest,
     span: &mut KeyRange,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Vec<KeyValue>, Status> {
     while !span.is_empty() {
-        let route = context.regions.find(&span.start, timeouts).await?;
+        let route = context.regions.find(&span.start, call).await?;
         let piece = span.intersect(&route.range);
-        let response = read_piece(context, piece.clone(), request.clone(), timeouts.reporting_lost_regions()).await?;
+        let response = read_piece(context, piece.clone(), request.clone(), call.reporting_lost_regions()).await?;
         span.start = match response.kvs.last() {
             Some(last) if response.more => KeyRange::single(user_key(&last.key)).end,
             _ => piece.end,
@@ -207,29 +207,29 @@ pub(super) fn spread_out(
     request: RangeRequest,
     span: KeyRange,
     is_continued: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> BoxFuture<'_, Result<RangeResponse, Status>> {
-    let timeouts = timeouts.reporting_lost_regions();
+    let call = call.reporting_lost_regions();
     Box::pin(async move {
-        let pieces = context.regions.split_by_region(&span, timeouts).await?;
+        let pieces = context.regions.split_by_region(&span, call).await?;
         if let [first, rest @ ..] = &pieces[..]
             && !rest.is_empty()
             && !request.count_only
             && ends_early(&request)
         {
-            return page(context, &request, &first.1, rest, is_continued, timeouts).await;
+            return page(context, &request, &first.1, rest, is_continued, call).await;
         }
         let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| (piece, request.clone())).collect();
         if request.limit <= 0 && asked.len() > 1 {
-            let parts: Result<Vec<_>, _> = read_parallel(context, asked.clone(), timeouts).try_collect().await;
+            let parts: Result<Vec<_>, _> = read_parallel(context, asked.clone(), call).try_collect().await;
             return match parts {
                 Ok(parts) => Ok(merge(&request, parts)),
                 Err(status) => {
-                    Err(refuse_if_too_large(context, status, read_sequential(context, asked, timeouts), timeouts).await)
+                    Err(refuse_if_too_large(context, status, read_sequential(context, asked, call), call).await)
                 }
             };
         }
-        let mut responses = read_parallel(context, asked, timeouts);
+        let mut responses = read_parallel(context, asked, call);
         let mut parts = Vec::new();
         while let Some(response) = responses.try_next().await? {
             parts.push(response);
@@ -248,15 +248,15 @@ async fn page(
     first: &KeyRange,
     rest: &[RoutedRange],
     is_continued: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     // The first region is always asked, and notices if the revision has been compacted.
-    let keys = Box::pin(read_piece(context, first.clone(), request.clone(), timeouts));
-    let (mut whole, (counted, from)) = try_join(keys, counts(context, request, rest, is_continued, timeouts)).await?;
+    let keys = Box::pin(read_piece(context, first.clone(), request.clone(), call));
+    let (mut whole, (counted, from)) = try_join(keys, counts(context, request, rest, is_continued, call)).await?;
     whole.count += counted[from..].iter().map(|(_, count)| count).sum::<i64>();
     let behind: Vec<_> = counted[from..].iter().filter(|(_, count)| *count > 0).collect();
     if has_filters(request) {
-        return continue_filtered(context, request, whole, &behind, timeouts).await;
+        return continue_filtered(context, request, whole, &behind, call).await;
     }
     let (mut wanted, mut missing) = (request.limit - whole.kvs.len() as i64, Vec::new());
     for (piece, count) in behind {
@@ -267,15 +267,13 @@ async fn page(
         wanted -= limit;
         missing.push((piece.clone(), RangeRequest { limit, ..request.clone() }));
     }
-    let parts: Result<Vec<RangeResponse>, _> = read_parallel(context, missing.clone(), timeouts).try_collect().await;
+    let parts: Result<Vec<RangeResponse>, _> = read_parallel(context, missing.clone(), call).try_collect().await;
     match parts {
         Ok(parts) => whole.kvs.extend(parts.into_iter().flat_map(|part| part.kvs)),
         Err(status) => {
             drop(whole);
             missing.push((first.clone(), request.clone()));
-            return Err(
-                refuse_if_too_large(context, status, read_sequential(context, missing, timeouts), timeouts).await
-            );
+            return Err(refuse_if_too_large(context, status, read_sequential(context, missing, call), call).await);
         }
     }
     whole.more = whole.count > request.limit;
@@ -289,14 +287,14 @@ async fn continue_filtered(
     request: &RangeRequest,
     mut whole: RangeResponse,
     mut behind: &[&(KeyRange, i64)],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     let mut at_once = 1;
     while !whole.more && !behind.is_empty() {
         let (next, rest) = behind.split_at(behind.len().min(at_once));
         let part = RangeRequest { limit: (request.limit - whole.kvs.len() as i64).max(1), ..request.clone() };
         let mut responses =
-            read_parallel(context, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), timeouts);
+            read_parallel(context, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), call);
         while !whole.more
             && let Some(response) = responses.try_next().await?
         {
@@ -313,7 +311,7 @@ async fn counts(
     request: &RangeRequest,
     pieces: &[RoutedRange],
     is_continued: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(CountedRanges, usize), Status> {
     let all = KeyRange { start: pieces[0].1.start.clone(), end: pieces[pieces.len() - 1].1.end.clone() };
     if is_continued && let Some(known) = context.page_counts.find(request.revision, &all) {
@@ -323,7 +321,7 @@ async fn counts(
     let is_final = context.heartbeater.status().closure.is_none();
     let count = RangeRequest { count_only: true, ..request.clone() };
     let responses =
-        read_parallel(context, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), timeouts);
+        read_parallel(context, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), call);
     let responses: Vec<RangeResponse> = responses.try_collect().await?;
     let counted: CountedRanges =
         pieces.iter().zip(responses).map(|((_, piece), response)| (piece.clone(), response.count)).collect();
@@ -337,9 +335,9 @@ async fn counts(
 fn read_parallel(
     context: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
-    let ask = move |(piece, request)| read_piece(context, piece, request, timeouts);
+    let ask = move |(piece, request)| read_piece(context, piece, request, call);
     futures::stream::iter(asked).map(ask).buffered(FANOUT).boxed()
 }
 
@@ -347,9 +345,9 @@ fn read_parallel(
 fn read_sequential(
     context: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
-    let ask = move |(piece, request)| read_piece(context, piece, request, timeouts);
+    let ask = move |(piece, request)| read_piece(context, piece, request, call);
     futures::stream::iter(asked).then(ask).boxed()
 }
 
@@ -358,10 +356,10 @@ pub(crate) fn snapshots_in_turn(
     context: &ProxyContext,
     asked: Vec<(KeyRange, RangeRequest)>,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
     let read = move |(span, request): (KeyRange, RangeRequest)| async move {
-        snapshot(context, &request, &span, bound, timeouts).await
+        snapshot(context, &request, &span, bound, call).await
     };
     futures::stream::iter(asked).then(read).boxed()
 }
@@ -371,16 +369,16 @@ async fn read_piece(
     context: &ProxyContext,
     span: KeyRange,
     request: RangeRequest,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     let (key, range_end) = user_range(&span);
     let at = ReadPoint { read_at: request.revision, floor: request.revision };
     let request = RangeRequest { key, range_end, ..request };
-    match read_region(context, &span, request, at, timeouts).await {
+    match read_region(context, &span, request, at, call).await {
         Ok(response) => Ok(response),
         Err((CallError::Failed(status), _)) => Err(status),
         Err((CallError::Spread | CallError::TooLarge, request)) => {
-            spread_out(context, request, span, false, timeouts).await
+            spread_out(context, request, span, false, call).await
         }
     }
 }
@@ -400,12 +398,12 @@ pub(super) async fn read_region(
     span: &KeyRange,
     request: RangeRequest,
     ReadPoint { read_at, floor }: ReadPoint,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, (CallError, RangeRequest)> {
     let op = region_request::Op::Read(ReadRequest { range: Some(request), read_at, floor, ..ReadRequest::default() });
     let within = |range: &KeyRange| range.contains_range(span);
     let region_call = RegionCall { anchor: &span.start, within, op: &op };
-    let failed = match context.regions.call(region_call, timeouts).await {
+    let failed = match context.regions.call(region_call, call).await {
         Ok(region_response::Result::Range(response)) => return Ok(response),
         Ok(other) => CallError::Failed(unexpected(other)),
         Err(failed) => failed,

@@ -31,7 +31,7 @@ use tonic::Status;
 use super::range::{back_off, next_keys, overtaken, range, snapshot};
 use crate::admit::memory_wait::MemoryWait;
 use crate::context::ProxyContext;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision::{self, ReadBound};
 
 /// Number of keys in the first chunk.
@@ -50,7 +50,7 @@ type Messages = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 pub async fn range_stream(
     context: Arc<ProxyContext>,
     request: RangeRequest,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Messages, Status> {
     validate::range(&request)?;
     let by_key = request.sort_target() == SortTarget::Key;
@@ -67,17 +67,17 @@ pub async fn range_stream(
     if !by_key || request.serializable {
         let mut wait = MemoryWait::default();
         let response = loop {
-            match range(&context, request.clone(), timeouts.reporting_shortage()).await {
+            match range(&context, request.clone(), call.reporting_shortage()).await {
                 Ok(response) => break response,
-                Err(status) => wait.after(status, timeouts.deadline).await?,
+                Err(status) => wait.after(status, call.deadline()).await?,
             }
         };
         return Ok(cut(RangeResponse { header: context.complete_header(response.header), ..response }));
     }
     let mut attempt = 0;
     let (first, walk) = loop {
-        match Box::pin(RangeStreamCursor::begin(&context, &request, timeouts.renewed())).await {
-            Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, timeouts.renewed()).await?,
+        match Box::pin(RangeStreamCursor::begin(&context, &request, call.renewed())).await {
+            Err(status) if overtaken(&status, request.revision) => back_off(&mut attempt, call.renewed()).await?,
             begun => break begun?,
         }
     };
@@ -120,13 +120,13 @@ impl RangeStreamCursor {
     async fn begin(
         context: &Arc<ProxyContext>,
         request: &RangeRequest,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<(RangeStreamResponse, Self), Status> {
         let span = KeyRange::user(&request.key, &request.range_end);
-        let bound = read_revision::take(&context.sequencer, timeouts).await?;
+        let bound = read_revision::take(&context.sequencer, call).await?;
         let request = RangeRequest { revision: bound.read_at(request.revision)?, ..request.clone() };
         let count = RangeRequest { count_only: true, ..request.clone() };
-        let count = snapshot(context, &count, &span, bound, timeouts.after_auth_check()).await?.count;
+        let count = snapshot(context, &count, &span, bound, call.after_auth_check()).await?.count;
         let left = match request.limit {
             _ if request.count_only => 0,
             ..=0 => count,
@@ -160,8 +160,8 @@ impl RangeStreamCursor {
         // A chunk can span several regions. It is complete before it is sent, so it can still be read again if a compaction overtakes it.
         while (kvs.len() as i64) < wanted && !self.span.is_empty() {
             let request = RangeRequest { limit: wanted - kvs.len() as i64, ..self.request.clone() };
-            let timeouts = Timeouts::within(self.context.config.request_timeout).reporting_shortage();
-            match next_keys(&self.context, request, &mut self.span, timeouts).await {
+            let call = RequestContext::internal(self.context.config.request_timeout).reporting_shortage();
+            match next_keys(&self.context, request, &mut self.span, call).await {
                 Ok(mut next) => kvs.append(&mut next),
                 // These keys may be much larger than those before.
                 Err(status) if budget::is_rejection(&status) && wanted > 1 => {
@@ -169,7 +169,7 @@ impl RangeStreamCursor {
                     self.chunk = wanted;
                 }
                 // It waits only for a single key, so it holds no others meanwhile.
-                Err(status) => wait.after(status, *wait_until.get_or_insert(timeouts.deadline)).await?,
+                Err(status) => wait.after(status, *wait_until.get_or_insert(call.deadline())).await?,
             }
         }
         if kvs.is_empty() {

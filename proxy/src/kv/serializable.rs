@@ -13,7 +13,7 @@ use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeade
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{FrontierRequest, FrontierResponse, region_request, region_response};
 use braid_proto::range::{RevisionFilter, for_each_region, merge};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision::{ReadBound, is_compacted};
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_world::sabotage;
@@ -34,11 +34,11 @@ const FANOUT: usize = 64;
 pub async fn range(
     context: &ProxyContext,
     request: &RangeRequest,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     // A `revision` above the floor is left to the leaders. A filter would silently get older data.
     let filter = RevisionFilter::of(request).map(RevisionFilter::seen_revision).fold(0, i64::max);
-    let floor = context.seen.floor_naming(&context.sequencer, filter, timeouts.deadline).await;
+    let floor = context.seen.floor_naming(&context.sequencer, filter, call.deadline()).await;
     sabotage!(N7, let floor = floor.max(request.revision));
     if is_compacted(request.revision, context.seen.compacted()) {
         return Err(error::COMPACTED.into());
@@ -49,7 +49,7 @@ pub async fn range(
         read_at(request, revision)?;
         return Ok(RangeResponse { header: header(revision), ..RangeResponse::default() });
     }
-    covering(context, request, &span, floor, timeouts).await
+    covering(context, request, &span, floor, call).await
 }
 
 /// The response of the nearest replicas to `request`, whose keys are `span`, however old their data is. Used for guesses.
@@ -60,9 +60,9 @@ pub async fn nearest(
     context: &ProxyContext,
     request: RangeRequest,
     span: &KeyRange,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
-    covering(context, &RangeRequest { serializable: true, ..request }, span, 0, timeouts).await
+    covering(context, &RangeRequest { serializable: true, ..request }, span, 0, call).await
 }
 
 async fn covering(
@@ -70,12 +70,12 @@ async fn covering(
     request: &RangeRequest,
     span: &KeyRange,
     floor: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
-    match read_region(context, span, request.clone(), ReadPoint { read_at: 0, floor }, timeouts).await {
+    match read_region(context, span, request.clone(), ReadPoint { read_at: 0, floor }, call).await {
         Ok(response) => Ok(response),
         Err((CallError::Failed(status), _)) => Err(status),
-        Err((CallError::Spread | CallError::TooLarge, _)) => spread(context, request, span, floor, timeouts).await,
+        Err((CallError::Spread | CallError::TooLarge, _)) => spread(context, request, span, floor, call).await,
     }
 }
 
@@ -84,16 +84,16 @@ async fn spread(
     request: &RangeRequest,
     span: &KeyRange,
     floor: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     if floor > 0 && request.revision <= floor {
-        match snapshot(context, request, span, floor, timeouts).await {
+        match snapshot(context, request, span, floor, call).await {
             Err(status) if is_etcd_error(&status, error::FUTURE_REVISION) => {}
             response => return response,
         }
     }
-    let frontier = min_frontier(context, span, timeouts).await?;
-    snapshot(context, request, span, frontier, timeouts).await
+    let frontier = min_frontier(context, span, call).await?;
+    snapshot(context, request, span, frontier, call).await
 }
 
 /// The revision at which `request` reads from replicas that have reached `newest`. Stores check for compaction themselves.
@@ -107,32 +107,32 @@ async fn snapshot(
     request: &RangeRequest,
     span: &KeyRange,
     newest: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     let revision = read_at(request, newest)?;
     let part = RangeRequest { revision, ..for_each_region(request) };
-    let response = spread_out(context, part, span.clone(), is_continued(request), timeouts).await?;
+    let response = spread_out(context, part, span.clone(), is_continued(request), call).await?;
     Ok(RangeResponse { header: header(newest), ..merge(request, [response]) })
 }
 
 /// The lowest frontier of the regions in `span`.
-async fn min_frontier(context: &ProxyContext, span: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
-    let pieces = context.regions.split_by_region(span, timeouts).await?;
-    let asked: Vec<_> = pieces.iter().map(|(_, piece)| frontier(context, piece, timeouts)).collect();
+async fn min_frontier(context: &ProxyContext, span: &KeyRange, call: RequestContext) -> Result<i64, Status> {
+    let pieces = context.regions.split_by_region(span, call).await?;
+    let asked: Vec<_> = pieces.iter().map(|(_, piece)| frontier(context, piece, call)).collect();
     let frontiers: Vec<i64> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     frontiers.into_iter().min().ok_or_else(|| Status::internal("braid: no region contains the range"))
 }
 
 /// The lowest frontier of replicas of the regions in `piece`, which was a single region when it was looked up.
-async fn frontier(context: &ProxyContext, piece: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
+async fn frontier(context: &ProxyContext, piece: &KeyRange, call: RequestContext) -> Result<i64, Status> {
     let op = region_request::Op::Frontier(FrontierRequest::default());
     let within = |range: &KeyRange| range.contains_range(piece);
     let region_call = RegionCall { anchor: &piece.start, within, op: &op };
-    match context.regions.call(region_call, timeouts).await {
+    match context.regions.call(region_call, call).await {
         Ok(region_response::Result::Frontier(FrontierResponse { revision, .. })) => Ok(revision),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => Box::pin(min_frontier(context, piece, timeouts)).await,
+        Err(CallError::Spread | CallError::TooLarge) => Box::pin(min_frontier(context, piece, call)).await,
     }
 }
 

@@ -26,7 +26,7 @@ use crate::admit::memory_wait::refuse_if_too_large;
 use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 use crate::transact;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::regions::{CallError, RegionCall};
 
@@ -37,7 +37,11 @@ const FANOUT: usize = 16;
 ///
 /// # Errors
 /// The same as etcd's. It is also rejected if transactions are nested too deeply.
-pub async fn txn(context: &Arc<ProxyContext>, request: TxnRequest, timeouts: Timeouts) -> Result<TxnResponse, Status> {
+pub async fn txn(
+    context: &Arc<ProxyContext>,
+    request: TxnRequest,
+    call: RequestContext,
+) -> Result<TxnResponse, Status> {
     validate::txn(&request, context.config.max_txn_ops)?;
     validate::size(&request, context.config.max_request_bytes)?;
     if !validate::has_levels_at_most(TXN_LEVELS_MAX, &request) {
@@ -47,15 +51,15 @@ pub async fn txn(context: &Arc<ProxyContext>, request: TxnRequest, timeouts: Tim
     let op = region_request::Op::Txn(request);
     let region_request::Op::Txn(request) = &op else { unreachable!("built above") };
     let within = |range: &KeyRange| txn_within(request, range);
-    match context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, timeouts).await {
+    match context.regions.call(RegionCall { anchor: &anchor, within, op: &op }, call).await {
         Ok(region_response::Result::Txn(answer)) => Ok(answer),
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
         Err(CallError::Spread | CallError::TooLarge) => match reads(request) {
-            Some(reads) => at_a_bound(context, &reads, timeouts).await,
+            Some(reads) => at_a_bound(context, &reads, call).await,
             None => {
                 let region_request::Op::Txn(request) = op else { unreachable!("built above") };
-                match transact::run(context, EvalRequest::Txn(request), timeouts).await? {
+                match transact::run(context, EvalRequest::Txn(request), call).await? {
                     region_response::Result::Txn(answer) => Ok(answer),
                     other => Err(unexpected(other)),
                 }
@@ -98,18 +102,18 @@ fn reads(txn: &TxnRequest) -> Option<Vec<&RangeRequest>> {
 async fn at_a_bound(
     context: &ProxyContext,
     ranges: &[&RangeRequest],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<TxnResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = read_revision::take(&context.sequencer, timeouts).await?;
-        match read_all(context, ranges, bound, timeouts.after_auth_check()).await {
-            Err((status, asked)) if overtaken(&status, asked) => back_off(&mut attempt, timeouts).await?,
+        let bound = read_revision::take(&context.sequencer, call).await?;
+        match read_all(context, ranges, bound, call.after_auth_check()).await {
+            Err((status, asked)) if overtaken(&status, asked) => back_off(&mut attempt, call).await?,
             Err((status, _)) => {
                 let asked =
                     ranges.iter().map(|&range| (KeyRange::user(&range.key, &range.range_end), range.clone())).collect();
-                let parts = snapshots_in_turn(context, asked, bound, timeouts);
-                return Err(refuse_if_too_large(context, status, parts, timeouts).await);
+                let parts = snapshots_in_turn(context, asked, bound, call);
+                return Err(refuse_if_too_large(context, status, parts, call).await);
             }
             Ok(responses) => {
                 let header = header(bound);
@@ -124,7 +128,7 @@ async fn read_all(
     context: &ProxyContext,
     ranges: &[&RangeRequest],
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Vec<ResponseOp>, (Status, i64)> {
     // All revisions are validated before anything is read.
     for range in ranges {
@@ -133,10 +137,9 @@ async fn read_all(
             return Err((error::COMPACTED.into(), 1));
         }
     }
-    let mut answers =
-        batch_get::get_all(context, ranges, bound.revision, timeouts).await.map_err(|status| (status, 0))?;
+    let mut answers = batch_get::get_all(context, ranges, bound.revision, call).await.map_err(|status| (status, 0))?;
     let open = ranges.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
-    let reads: Vec<_> = open.map(|(range, _)| read(context, range, bound, timeouts)).collect();
+    let reads: Vec<_> = open.map(|(range, _)| read(context, range, bound, call)).collect();
     let read: Vec<_> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await?;
     answers.iter_mut().filter(|answer| answer.is_none()).zip(read).for_each(|(open, answer)| *open = Some(answer));
     let op = |answer| response_op::Response::ResponseRange(RangeResponse { header: header(bound), ..answer });
@@ -147,10 +150,10 @@ async fn read(
     context: &ProxyContext,
     range: &RangeRequest,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, (Status, i64)> {
     let span = KeyRange::user(&range.key, &range.range_end);
-    snapshot(context, range, &span, bound, timeouts).await.map_err(|status| (status, range.revision))
+    snapshot(context, range, &span, bound, call).await.map_err(|status| (status, range.revision))
 }
 
 fn header(bound: ReadBound) -> Option<ResponseHeader> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
 use braid_proto::pb::{GrantLeaseRequest, region_request, region_response};
 use braid_proto::{election_timing, error};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::retry;
 use braid_store_client::route_table::Route;
 use braid_world::backoff::Backoff;
@@ -48,7 +48,7 @@ pub fn ttl_min() -> i64 {
 pub async fn grant(
     context: &Arc<ProxyContext>,
     request: LeaseGrantRequest,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<LeaseGrantResponse, Status> {
     if request.ttl > TTL_MAX {
         return Err(error::LEASE_TTL_TOO_LARGE.into());
@@ -57,8 +57,8 @@ pub async fn grant(
     let mut attempt = 0;
     loop {
         let (id, within) = match request.id {
-            0 => generate_id(context, attempt, timeouts),
-            chosen => (chosen, timeouts.reporting_lost_regions()),
+            0 => generate_id(context, attempt, call),
+            chosen => (chosen, call.reporting_lost_regions()),
         };
         let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ..Default::default() });
         let status = match call_lease_region(context, id, &op, within).await {
@@ -69,39 +69,40 @@ pub async fn grant(
             Ok(other) => unexpected(other),
             Err(status) => status,
         };
-        if request.id != 0 || timeouts.is_leader_overdue() || !another_may_do(&status) {
+        if request.id != 0 || call.timeouts.is_leader_overdue() || !another_may_do(&status) {
             return Err(status);
         }
         tracing::debug!(why = status.message(), "retrying lease grant with another id");
-        tokio::time::sleep_until(timeouts.deadline.min(Instant::now() + retry::pause(attempt))).await;
+        tokio::time::sleep_until(call.deadline().min(Instant::now() + retry::pause(attempt))).await;
         attempt += 1;
     }
 }
 
 /// A positive id in a healthy region, if one can be found, and how long to wait for that region.
-fn generate_id(context: &Arc<ProxyContext>, attempt: u32, timeouts: Timeouts) -> (i64, Timeouts) {
+fn generate_id(context: &Arc<ProxyContext>, attempt: u32, call: RequestContext) -> (i64, RequestContext) {
     let now = Instant::now();
     // Each step may take several round trips: finding the region, reaching its leader, and the grant itself.
     let distance = election_timing::plus_round_trips(Duration::ZERO);
-    let deadline = timeouts.deadline.min(now + ATTEMPT.after(attempt) + 3 * distance);
-    let elsewhere = Timeouts { deadline, lost_after: Some(LEFT_AFTER + distance), ..timeouts };
+    let deadline = call.deadline().min(now + ATTEMPT.after(attempt) + 3 * distance);
+    let elsewhere = call.with_deadline(deadline).giving_up_after(LEFT_AFTER + distance);
     for _ in 0..DRAWS_MAX {
         let id = random();
         // A region is also tried if nothing is known about it. Otherwise only the first ones would ever get leases.
         let Some(route) = context.regions.router.find_cached(&inline_lease_key(id)) else { return (id, elsewhere) };
         if !route.health.has_outage() {
-            return (id, if holds_all(&route) { timeouts } else { elsewhere });
+            return (id, if holds_all(&route) { call } else { elsewhere });
         }
         if route.health.may_check(now) {
             // A response shows that it is healthy again.
             let context = Arc::clone(context);
             tokio::spawn(async move {
-                state(&context, id, true, Timeouts::within(election_timing::plus_round_trips(CHECK_TIMEOUT))).await
+                state(&context, id, true, RequestContext::internal(election_timing::plus_round_trips(CHECK_TIMEOUT)))
+                    .await
             });
         }
     }
     // No region is healthy, so wait for whichever has the id.
-    (random(), timeouts)
+    (random(), call)
 }
 
 fn random() -> i64 {

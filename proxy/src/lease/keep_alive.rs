@@ -24,6 +24,7 @@ use braid_proto::etcd::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveRespo
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{KeepLeaseRequest, KeepLeaseResponse, KeptLease, region_request, region_response};
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{CallError, RegionCall};
 use futures::future::BoxFuture;
@@ -81,16 +82,16 @@ enum RenewalResult {
 async fn send_query(context: Arc<ProxyContext>, caller: Arc<KeepAliveCaller>, question: RenewalQuery) -> RenewalResult {
     // `require_leader` determines when the stream ends, not which error a single region causes.
     let timeout = context.config.request_timeout;
-    let timeouts = Timeouts { lost_after: Some(timeout), ..Timeouts::within(timeout) };
+    let timeouts = Timeouts::within(timeout);
     match question {
         RenewalQuery::Batch(region, ids) => {
-            let attempt = |timeouts| renew_batch(&context, &caller, &ids, timeouts);
+            let attempt = |call: RequestContext| renew_batch(&context, &caller, &ids, call.giving_up_after(timeout));
             let response = context.with_permissions(RightsAge::Checked, timeouts, attempt).await;
             let response = response.map_err(CallError::Failed).and_then(|kept| kept.ok_or(CallError::Spread));
             RenewalResult::Batch(region, ids, response)
         }
         RenewalQuery::Single(id) => {
-            let attempt = |timeouts| renew(&context, &caller, id, timeouts);
+            let attempt = |call: RequestContext| renew(&context, &caller, id, call.giving_up_after(timeout));
             RenewalResult::Single(id, context.with_permissions(RightsAge::Checked, timeouts, attempt).await)
         }
     }
@@ -100,11 +101,11 @@ async fn renew(
     context: &ProxyContext,
     caller: &KeepAliveCaller,
     id: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<KeepLeaseResponse, Status> {
-    caller.authorize(&[id], timeouts).await?;
+    caller.authorize(&[id], call).await?;
     let op = region_request::Op::KeepLease(KeepLeaseRequest { id, ids: Vec::new() });
-    caller.confirmed(Box::pin(call_lease_region(context, id, &op, timeouts)), timeouts).await?.and_then(kept)
+    caller.confirmed(Box::pin(call_lease_region(context, id, &op, call)), call).await?.and_then(kept)
 }
 
 /// Asks one region to renew the leases `ids`, of which there is at least one. `None`: their records are no longer in one region.
@@ -112,15 +113,15 @@ async fn renew_batch(
     context: &ProxyContext,
     caller: &KeepAliveCaller,
     ids: &[i64],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Option<KeepLeaseResponse>, Status> {
-    caller.authorize(ids, timeouts).await?;
+    caller.authorize(ids, call).await?;
     let keys = ids.iter().map(|id| inline_lease_key(*id));
     let (first, last) = (keys.clone().min().unwrap_or_default(), keys.max().unwrap_or_default());
     let op = region_request::Op::KeepLease(KeepLeaseRequest { id: 0, ids: ids.to_vec() });
     let within = |range: &KeyRange| range.contains(&last);
-    let renewal = Box::pin(context.regions.call(RegionCall { anchor: &first, within, op: &op }, timeouts));
-    match caller.confirmed(renewal, timeouts).await? {
+    let renewal = Box::pin(context.regions.call(RegionCall { anchor: &first, within, op: &op }, call));
+    match caller.confirmed(renewal, call).await? {
         Ok(response) => kept(response).map(Some),
         Err(CallError::Failed(status)) => Err(status),
         Err(CallError::Spread | CallError::TooLarge) => Ok(None),

@@ -26,6 +26,7 @@ use braid_auth::Access;
 use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{KeepLeaseRequest, LeaseRange, region_request};
+use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::read_revision::{self, is_outdated_auth};
 use futures::future::BoxFuture;
@@ -61,15 +62,15 @@ impl KeepAliveCaller {
         Arc::new(Self { context, credentials, leases: Mutex::default() })
     }
 
-    /// Fails unless the version of the rights in `timeouts`, or a later one, lets this client renew the leases `ids`.
+    /// Fails unless the version of the rights in `call`, or a later one, lets this client renew the leases `ids`.
     ///
     /// # Errors
     /// The client lacks the rights, or a region does not respond in time.
-    pub async fn authorize(&self, ids: &[i64], timeouts: Timeouts) -> Result<(), Status> {
+    pub async fn authorize(&self, ids: &[i64], call: RequestContext) -> Result<(), Status> {
         if self.context.auth.is_off() {
             return Ok(());
         }
-        let version = timeouts.auth_version.unwrap_or_else(|| self.context.auth.version());
+        let version = call.auth_version().unwrap_or_else(|| self.context.auth.version());
         let unchecked: Vec<i64> = {
             let leases = self.leases.lock();
             let is_allowed = |id: &i64| leases.get(id).is_some_and(|known| known.allowed >= Some(version));
@@ -78,33 +79,33 @@ impl KeepAliveCaller {
         if unchecked.is_empty() {
             return Ok(());
         }
-        let caller = self.context.auth.caller(&self.credentials, RightsAge::Checked, timeouts).await?;
-        super::permissions::may_all(&self.context, &caller, Access::Write, &unchecked, timeouts).await
+        let caller = self.context.auth.caller(&self.credentials, RightsAge::Checked, call.timeouts).await?;
+        super::permissions::may_all(&self.context, &caller, Access::Write, &unchecked, call).await
     }
 
-    /// Runs `renewal`, and fails if the rights in `timeouts` turn out to be outdated. A keep-alive needs no revision, so a bound is
+    /// Runs `renewal`, and fails if the rights in `call` turn out to be outdated. A keep-alive needs no revision, so a bound is
     /// requested in parallel. While authentication is off, no bound is requested, so that keep-alives succeed during an outage of placement.
     ///
     /// # Errors
     /// The rights are outdated, or the sequencer does not respond in time.
-    pub async fn confirmed<T>(&self, renewal: impl Future<Output = T>, timeouts: Timeouts) -> Result<T, Status> {
+    pub async fn confirmed<T>(&self, renewal: impl Future<Output = T>, call: RequestContext) -> Result<T, Status> {
         if self.context.auth.is_off() {
             return Ok(renewal.await);
         }
-        let (renewed, bound) = futures::join!(renewal, read_revision::take(&self.context.sequencer, timeouts));
+        let (renewed, bound) = futures::join!(renewal, read_revision::take(&self.context.sequencer, call));
         bound?;
         Ok(renewed)
     }
 
     /// Checks one lease. Returns the version of the rights that allow its renewal, or the error of a region that does not respond.
-    async fn check(&self, id: i64, timeouts: Timeouts) -> Result<Result<u64, Status>, Status> {
+    async fn check(&self, id: i64, call: RequestContext) -> Result<Result<u64, Status>, Status> {
         let version = self.context.auth.version();
-        let caller = self.context.auth.caller(&self.credentials, RightsAge::Checked, timeouts).await?;
+        let caller = self.context.auth.caller(&self.credentials, RightsAge::Checked, call.timeouts).await?;
         let ids = [id];
         let checked = tokio::select! {
             biased;
-            checked = super::permissions::may_all(&self.context, &caller, Access::Write, &ids, timeouts) => checked,
-            never = hold(&self.context, id, timeouts) => match never {},
+            checked = super::permissions::may_all(&self.context, &caller, Access::Write, &ids, call) => checked,
+            never = hold(&self.context, id, call) => match never {},
         };
         match checked {
             Err(why) if why.code() == Code::PermissionDenied || is_outdated_auth(&why) => Err(why),
@@ -115,26 +116,26 @@ impl KeepAliveCaller {
 
 /// Renews the lease `id` whenever a region that may have its keys is unavailable, and tells no client. Nobody can know then whether the
 /// caller may write those keys, and a lease that lasts too long does less harm than one that ends under its holder.
-async fn hold(context: &ProxyContext, id: i64, timeouts: Timeouts) -> Infallible {
+async fn hold(context: &ProxyContext, id: i64, call: RequestContext) -> Infallible {
     let renewal = region_request::Op::KeepLease(KeepLeaseRequest { id, ids: Vec::new() });
     let mut ranges = None;
     loop {
         sleep(HOLD_INTERVAL).await;
         if ranges.is_none() {
-            ranges = Box::pin(super::state(context, id, true, timeouts)).await.ok().map(|state| state.ranges);
+            ranges = Box::pin(super::state(context, id, true, call)).await.ok().map(|state| state.ranges);
         }
-        if Box::pin(has_outage(context, ranges.as_deref().unwrap_or_default(), timeouts)).await {
-            _ = Box::pin(super::call_lease_region(context, id, &renewal, timeouts)).await;
+        if Box::pin(has_outage(context, ranges.as_deref().unwrap_or_default(), call)).await {
+            _ = Box::pin(super::call_lease_region(context, id, &renewal, call)).await;
         }
     }
 }
 
 /// Whether a region in `ranges` does not respond to this proxy, or cannot be found.
-async fn has_outage(context: &ProxyContext, ranges: &[LeaseRange], timeouts: Timeouts) -> bool {
-    let timeouts = Timeouts { deadline: timeouts.deadline.min(Instant::now() + HOLD_INTERVAL), ..timeouts };
+async fn has_outage(context: &ProxyContext, ranges: &[LeaseRange], call: RequestContext) -> bool {
+    let call = call.with_deadline(call.deadline().min(Instant::now() + HOLD_INTERVAL));
     for range in ranges {
         let span = KeyRange { start: range.start.clone(), end: range.end.clone() };
-        match context.regions.split_by_region(&span, timeouts).await {
+        match context.regions.split_by_region(&span, call).await {
             Ok(routes) if routes.iter().all(|(route, _)| !route.health.has_outage()) => {}
             _ => return true,
         }
@@ -254,7 +255,7 @@ impl<R> AuthorizedKeepAlives<R> {
 async fn check_lease(caller: Arc<KeepAliveCaller>, id: i64) -> CheckResult {
     // The time limit is for each page of the lease's keys.
     let timeouts = Timeouts::within(caller.context.config.request_timeout).reading(&MetadataMap::new());
-    let attempt = |timeouts| caller.check(id, timeouts);
+    let attempt = |call| caller.check(id, call);
     let found = match caller.context.with_permissions(RightsAge::Checked, timeouts, attempt).await {
         Ok(checked) => checked.map_err(LeaseCheckError::Open),
         Err(why) => Err(LeaseCheckError::Final(why)),

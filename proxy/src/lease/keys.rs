@@ -5,7 +5,7 @@ use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::{
     AttachedKeysRequest, AttachedKeysResponse, LeaseRange, ListedKeys, region_request, region_response,
 };
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::regions::{CallError, RegionCall};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -31,11 +31,11 @@ pub async fn of_lease(
     id: i64,
     ranges: Vec<LeaseRange>,
     skipped: &[KeyRange],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Vec<Bytes>, Status> {
     let spans = ranges.into_iter().map(|range| KeyRange { start: range.start, end: range.end }).collect();
     let paid = ListCharge::default();
-    let mut keys = keys_in(context, &paid, id, spans, skipped, timeouts).await?;
+    let mut keys = keys_in(context, &paid, id, spans, skipped, call).await?;
     keys.sort_unstable();
     Ok(keys)
 }
@@ -47,10 +47,10 @@ fn keys_in<'a>(
     id: i64,
     spans: Vec<KeyRange>,
     skipped: &'a [KeyRange],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> BoxFuture<'a, Result<Vec<Bytes>, Status>> {
     Box::pin(async move {
-        let lookups: Vec<_> = spans.iter().map(|span| context.regions.split_by_region(span, timeouts)).collect();
+        let lookups: Vec<_> = spans.iter().map(|span| context.regions.split_by_region(span, call)).collect();
         let routed: Vec<_> = futures::stream::iter(lookups).buffered(FANOUT).try_collect().await?;
         let mut pieces: Vec<(RegionId, KeyRange)> = Vec::new();
         for (route, piece) in routed.into_iter().flatten() {
@@ -63,7 +63,7 @@ fn keys_in<'a>(
             }
         }
         let asked: Vec<_> =
-            pieces.into_iter().map(|(_, piece)| keys_of_piece(context, paid, id, piece, skipped, timeouts)).collect();
+            pieces.into_iter().map(|(_, piece)| keys_of_piece(context, paid, id, piece, skipped, call)).collect();
         let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
     })
@@ -76,18 +76,16 @@ async fn keys_of_piece(
     id: i64,
     piece: KeyRange,
     skipped: &[KeyRange],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Vec<Bytes>, Status> {
-    match list(context, paid, id, &piece, skipped, timeouts).await {
+    match list(context, paid, id, &piece, skipped, call).await {
         Ok(region_response::Result::AttachedKeys(response)) => {
             // After a merge, the region also lists the keys of other pieces.
             Ok(response.keys.iter().filter(|key| piece.contains(key)).filter_map(strip_user).collect())
         }
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => {
-            keys_in(context, paid, id, vec![piece], skipped, timeouts).await
-        }
+        Err(CallError::Spread | CallError::TooLarge) => keys_in(context, paid, id, vec![piece], skipped, call).await,
     }
 }
 
@@ -98,7 +96,7 @@ async fn list(
     id: i64,
     piece: &KeyRange,
     skipped: &[KeyRange],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<region_response::Result, CallError> {
     let skipped = skipped.iter().filter(|range| range.overlaps(piece)).cloned();
     let skipped: Vec<_> = skipped.map(|KeyRange { start, end }| LeaseRange { start, end }).collect();
@@ -106,11 +104,10 @@ async fn list(
     loop {
         let op = region_request::Op::AttachedKeys(AttachedKeysRequest { lease: id, close: false, after: Some(after) });
         let within = |range: &KeyRange| range.contains_range(piece);
-        let mut page =
-            match context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await? {
-                region_response::Result::AttachedKeys(page) => page,
-                other => return Ok(other),
-            };
+        let mut page = match context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, call).await? {
+            region_response::Result::AttachedKeys(page) => page,
+            other => return Ok(other),
+        };
         paid.add(context, page.keys.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()).map_err(CallError::Failed)?;
         keys.append(&mut page.keys);
         if !page.more {

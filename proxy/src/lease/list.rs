@@ -3,7 +3,7 @@
 use braid_proto::etcd::etcdserverpb::{LeaseLeasesResponse, LeaseStatus};
 use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{ListLeasesRequest, ListLeasesResponse, ListedLease, region_request, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision;
 use braid_store_client::regions::{CallError, RegionCall};
 use futures::future::BoxFuture;
@@ -24,10 +24,10 @@ const LEASE_BYTES: usize = 96;
 ///
 /// # Errors
 /// A region does not respond in time, or there is no memory for the list.
-pub async fn list(context: &ProxyContext, timeouts: Timeouts) -> Result<LeaseLeasesResponse, Status> {
+pub async fn list(context: &ProxyContext, call: RequestContext) -> Result<LeaseLeasesResponse, Status> {
     // Taken first: if this fails, this proxy is cut off, and no region should be blamed.
-    let bound = read_revision::take(&context.sequencer, timeouts).await?;
-    let responses = list_in(context, all_leases(), timeouts).await?;
+    let bound = read_revision::take(&context.sequencer, call).await?;
+    let responses = list_in(context, all_leases(), call).await?;
     let mut leases: Vec<ListedLease> = responses.into_iter().flat_map(|response| response.leases).collect();
     leases.sort_unstable_by_key(|lease| (lease.left_ms, lease.id));
     let leases = leases.into_iter().map(|lease| LeaseStatus { id: lease.id }).collect();
@@ -38,11 +38,11 @@ pub async fn list(context: &ProxyContext, timeouts: Timeouts) -> Result<LeaseLea
 pub fn list_in(
     context: &ProxyContext,
     span: KeyRange,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> BoxFuture<'_, Result<Vec<ListLeasesResponse>, Status>> {
     Box::pin(async move {
-        let pieces = context.regions.split_by_region(&span, timeouts).await?;
-        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(context, piece, timeouts)).collect();
+        let pieces = context.regions.split_by_region(&span, call).await?;
+        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(context, piece, call)).collect();
         let responses = futures::stream::iter(asked).buffer_unordered(FANOUT);
         let paid = &ListCharge::default();
         responses
@@ -59,12 +59,12 @@ pub fn list_in(
 async fn list_piece(
     context: &ProxyContext,
     piece: KeyRange,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Vec<ListLeasesResponse>, Status> {
     let op = region_request::Op::ListLeases(ListLeasesRequest {});
     let within = |range: &KeyRange| range.contains_range(&piece);
     let region_call = RegionCall { anchor: &piece.start, within, op: &op };
-    match context.regions.call(region_call, timeouts).await {
+    match context.regions.call(region_call, call).await {
         Ok(region_response::Result::ListLeases(mut response)) => {
             // If the region has grown since, other regions return some of its leases too.
             response.leases.retain(|lease| piece.contains(&inline_lease_key(lease.id)));
@@ -72,6 +72,6 @@ async fn list_piece(
         }
         Ok(other) => Err(unexpected(other)),
         Err(CallError::Failed(status)) => Err(status),
-        Err(CallError::Spread | CallError::TooLarge) => list_in(context, piece, timeouts).await,
+        Err(CallError::Spread | CallError::TooLarge) => list_in(context, piece, call).await,
     }
 }

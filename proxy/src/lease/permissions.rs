@@ -3,7 +3,7 @@
 //! For root there is no check. For other users, the lease's regions are asked only for its keys outside the user's ranges.
 
 use braid_auth::Access;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tonic::Status;
 
@@ -23,12 +23,12 @@ pub async fn may_all(
     caller: &Caller,
     access: Access,
     leases: &[i64],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(), Status> {
     if leases.is_empty() || caller.is_root() {
         return Ok(());
     }
-    let asked: Vec<_> = leases.iter().map(|id| may(context, caller, access, *id, timeouts)).collect();
+    let asked: Vec<_> = leases.iter().map(|id| may(context, caller, access, *id, call)).collect();
     stream::iter(asked).buffer_unordered(AT_ONCE).try_collect().await
 }
 
@@ -37,12 +37,12 @@ async fn may(
     caller: &Caller,
     access: Access,
     id: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(), Status> {
-    let state = state(context, id, true, timeouts).await?;
+    let state = state(context, id, true, call).await?;
     if state.granted_ttl == 0 || state.ranges.is_empty() {
         return Ok(());
     }
-    let keys = keys::of_lease(context, id, state.ranges, &caller.permitted(access), timeouts).await?;
+    let keys = keys::of_lease(context, id, state.ranges, &caller.permitted(access), call).await?;
     caller.may_all(access, keys.iter().map(|key| &key[..]))
 }

@@ -13,7 +13,7 @@ use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, ResponseHeader, TxnRequest, request_op,
 };
 use braid_proto::pb::ClientBound;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use tonic::Status;
@@ -180,10 +180,10 @@ impl Drop for WithdrawGuard {
 }
 
 async fn take_back(recipes: &RecipeContext, request: TxnRequest, audit: &AuditContext) {
-    let timeouts = Timeouts::within(recipes.context.config.request_timeout);
+    let call = RequestContext::internal(recipes.context.config.request_timeout);
     let taken = async {
-        let permit = recipes.context.may_change(ClientChange::RecipeTxn(&request, audit), timeouts).await?;
-        let result = txn::txn(&recipes.context, request, timeouts).await;
+        let permit = recipes.context.may_change(ClientChange::RecipeTxn(&request, audit), call.timeouts).await?;
+        let result = txn::txn(&recipes.context, request, call).await;
         permit.end_recipe_txn(&result, None);
         result
     };

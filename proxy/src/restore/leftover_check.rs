@@ -14,7 +14,7 @@ use braid_store_client::regions::{CallError, RegionCall};
 use bytes::Bytes;
 use tonic::Status;
 
-use crate::backup::timeouts;
+use crate::backup::step;
 use crate::context::ProxyContext;
 use crate::store_response::unexpected;
 
@@ -26,13 +26,13 @@ const TAIL_BYTES: usize = 64;
 /// # Errors
 /// A region has, or had, some keys, or does not respond in time.
 pub async fn must_be_blank(context: &Arc<ProxyContext>, revision: i64) -> Result<(), Status> {
-    let timeouts = timeouts();
+    let call = step();
     let mut left = vec![KeyRange::user(&[0], &[0])];
     while let Some(range) = left.pop() {
-        for (_, piece) in context.regions.split_by_region(&range, timeouts).await? {
+        for (_, piece) in context.regions.split_by_region(&range, call).await? {
             let op = region_request::Op::Restore(nothing(&piece, revision + 1));
             let within = |range: &KeyRange| range.contains_range(&piece);
-            let asked = context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts).await;
+            let asked = context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, call).await;
             match asked {
                 Ok(region_response::Result::Restore(_)) => {}
                 Ok(region_response::Result::Error(error)) if error.message.starts_with(NOT_RESTORED) => {

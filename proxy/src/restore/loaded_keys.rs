@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tonic::Status;
 
-use crate::backup::timeouts;
+use crate::backup::step;
 use crate::context::ProxyContext;
 use crate::kv::range::range;
 use crate::store_response::unexpected;
@@ -29,23 +29,23 @@ pub type LeaseRanges = HashMap<i64, Vec<LeaseRange>>;
 /// The number of live keys. Regions keep their counts, so it takes no time for each key.
 pub async fn count(context: &ProxyContext) -> Result<u64, Status> {
     let all = RangeRequest { key: UNBOUNDED, range_end: UNBOUNDED, count_only: true, ..RangeRequest::default() };
-    Ok(range(context, all, timeouts()).await?.count.unsigned_abs())
+    Ok(range(context, all, step()).await?.count.unsigned_abs())
 }
 
 /// The next live keys from `start` on. A page ends with its region, so that it does not have all later regions count their keys.
 pub async fn page(context: &ProxyContext, start: Bytes) -> Result<ListRestoredResponse, Status> {
     let key = if start.is_empty() { UNBOUNDED } else { start };
-    let end = strip_user(&context.regions.find(&user_key(&key), timeouts()).await?.range.end).unwrap_or_default();
+    let end = strip_user(&context.regions.find(&user_key(&key), step()).await?.range.end).unwrap_or_default();
     let range_end = if end.is_empty() { UNBOUNDED } else { end.clone() };
     let request = RangeRequest { key, range_end, limit: PAGE_KEYS, keys_only: true, ..RangeRequest::default() };
-    let response = range(context, request, timeouts()).await?;
+    let response = range(context, request, step()).await?;
     let next = response.kvs.last().filter(|_| response.more).map_or(end, |last| [&last.key[..], &[0]].concat().into());
     Ok(ListRestoredResponse { kvs: response.kvs, next })
 }
 
 /// The responses to `ranges`, in order.
 pub async fn ranges(context: &ProxyContext, ranges: Vec<RangeRequest>) -> Result<Vec<RangeResponse>, Status> {
-    let asked: Vec<_> = ranges.into_iter().map(|request| range(context, request, timeouts())).collect();
+    let asked: Vec<_> = ranges.into_iter().map(|request| range(context, request, step())).collect();
     stream::iter(asked).buffered(FANOUT).try_collect().await
 }
 
@@ -56,7 +56,7 @@ pub async fn leases(context: &ProxyContext, revision: i64) -> Result<LeaseRanges
 
 fn leases_in(context: &ProxyContext, span: KeyRange, revision: i64) -> BoxFuture<'_, Result<LeaseRanges, Status>> {
     Box::pin(async move {
-        let pieces = context.regions.split_by_region(&span, timeouts()).await?;
+        let pieces = context.regions.split_by_region(&span, step()).await?;
         let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| leases_of_piece(context, piece, revision)).collect();
         let (mut found, mut all) = (stream::iter(asked).buffered(FANOUT), LeaseRanges::new());
         while let Some(next) = found.try_next().await? {
@@ -74,7 +74,7 @@ async fn leases_of_piece(context: &ProxyContext, piece: KeyRange, revision: i64)
         let ranges = vec![LeaseRange { start: start.clone(), end: end.clone() }];
         let op = region_request::Op::UsedLeases(UsedLeasesRequest { revision, start, end, from });
         let within = |range: &KeyRange| range.contains_range(&piece);
-        match context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, timeouts()).await {
+        match context.regions.call(RegionCall { anchor: &piece.start, within, op: &op }, step()).await {
             Ok(region_response::Result::UsedLeases(page)) => {
                 found.extend(page.leases.into_iter().map(|lease| (lease, ranges.clone())));
                 from = page.next;

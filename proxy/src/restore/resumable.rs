@@ -32,7 +32,7 @@ use super::{
     RestoreSession, WRITTEN, can_end_leases, internal, loaded_keys, must_be_empty, must_be_unwritten, pre_split,
     skip_to, until_known, users, with_bump,
 };
-use crate::backup::timeouts;
+use crate::backup::{step, timeouts};
 use crate::context::ProxyContext;
 use crate::control_calls::ControlCalls as _;
 use crate::restore_secret::SecretDigest;
@@ -266,7 +266,7 @@ pub async fn finish(
         for LeaseSpan { lease, first, last } in std::mem::take(&mut request.spans) {
             let span = KeyRange::user(&first, &[&last[..], &[0]].concat());
             let ranges = restoring.ranges.entry(lease).or_default();
-            for (route, _) in context.regions.split_by_region(&span, timeouts()).await? {
+            for (route, _) in context.regions.split_by_region(&span, step()).await? {
                 ranges.push(LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() });
             }
             ranges.dedup();
@@ -288,7 +288,7 @@ pub async fn finish(
     {
         // Only the response was lost, and clients may be using the cluster.
         drop_metadata(context).await;
-        let revision = read_revision::take(&context.sequencer, timeouts()).await?.revision;
+        let revision = read_revision::take(&context.sequencer, step()).await?.revision;
         let auth_store = crate::backup::users(context).await?;
         let (users, has_auth) = (auth_store.user_names().len() as u64, auth_store.is_enabled());
         let leases = restoring.leases.len() as u64;

@@ -14,7 +14,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, RangeDelete, TxnShare, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision;
 use braid_store_core::record::Record;
 use bytes::Bytes;
@@ -80,7 +80,7 @@ impl DeleteSegments {
         &self,
         context: &ProxyContext,
         answer: &mut region_response::Result,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<(), Status> {
         let segment = |kv: &KeyValue| self.find(&user_key(&kv.key));
         let deletes = deletes(answer);
@@ -88,15 +88,15 @@ impl DeleteSegments {
         if spans.is_empty() {
             return Ok(());
         }
-        let (bound, all) = (read_revision::take(&context.sequencer, timeouts).await?, RangeRequest::default());
-        let reads: Vec<_> = spans.iter().map(|&span| snapshot(context, &all, span, bound, timeouts)).collect();
+        let (bound, all) = (read_revision::take(&context.sequencer, call).await?, RangeRequest::default());
+        let reads: Vec<_> = spans.iter().map(|&span| snapshot(context, &all, span, bound, call)).collect();
         let found: Result<Vec<RangeResponse>, _> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await;
         let mut found = match found {
             Ok(found) => found.into_iter(),
             Err(status) => {
                 let asked = spans.iter().map(|&span| (span.clone(), all.clone())).collect();
-                let parts = snapshots_in_turn(context, asked, bound, timeouts);
-                return Err(refuse_if_too_large(context, status, parts, timeouts).await);
+                let parts = snapshots_in_turn(context, asked, bound, call);
+                return Err(refuse_if_too_large(context, status, parts, call).await);
             }
         };
         for (_, delete) in deletes {

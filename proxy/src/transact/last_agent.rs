@@ -21,7 +21,7 @@ use braid_proto::etcd::etcdserverpb::{TxnRequest, TxnResponse};
 use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::{HoldRequest, LastAgent, Participant, region_request, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::locks::{
     AcquireLocksError, GrantedLock, KnownLeader, LastAgentChoice, LastAgentOutcome, LockAcquisition, LockHints,
     Primary, RegionLockSpec, wait_until_free,
@@ -65,14 +65,14 @@ pub async fn run(
     plan: &TxnPlan,
     parts: &[ParticipantPlan],
     leases: &KnownLeases,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<ControlFlow<region_response::Result, Option<HeldTxnLocks>>, TxnAttemptError> {
     let (EvalRequest::Txn(txn), [first, _, ..]) = (request, parts) else { return Ok(ControlFlow::Continue(None)) };
     if let Some(reason) = obstacle(txn, plan, parts.len(), leases) {
         return Ok(fall_back(reason, None));
     }
     let (mut specs, brief) =
-        locks::prepare(context, parts, request.has_puts(), context.txn_hints.concurrency.is_high(), timeouts).await?;
+        locks::prepare(context, parts, request.has_puts(), context.txn_hints.concurrency.is_high(), call).await?;
     let has_ranges = plan.locks_ranges();
     if has_ranges {
         specs.iter_mut().zip(parts).for_each(|(spec, part)| spec.reads = part.listing_reads(plan));
@@ -85,7 +85,7 @@ pub async fn run(
         txn: stripped.as_ref().unwrap_or(txn),
         parts: &specs,
         has_ranges,
-        timeouts: brief,
+        call: brief,
     };
     let (mut response, has_committed) = match commit.run().await? {
         CommitEnd::Committed(response) => (response, true),
@@ -100,7 +100,7 @@ pub async fn run(
         context.txn_hints.write_streak.note(has_committed);
     }
     if reads_ranges {
-        response = Box::pin(read_ranges(context, txn, response, timeouts)).await?;
+        response = Box::pin(read_ranges(context, txn, response, call)).await?;
     }
     Ok(ControlFlow::Break(region_response::Result::Txn(response)))
 }
@@ -136,7 +136,7 @@ struct LastAgentCommit<'a> {
     parts: &'a [RegionLockSpec],
     /// Whether the transaction compares or deletes a range. Then the reads of the parts list all keys of their ranges.
     has_ranges: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 }
 
 /// How the attempts with a last agent end.
@@ -173,7 +173,7 @@ impl LastAgentCommit<'_> {
                 AttemptEnd::Done(end) => return Ok(end),
                 // The region is frozen for a merge. The caller pauses.
                 AttemptEnd::Conflict(index) if contended == Some(index) => {
-                    Box::pin(wait_until_free(self.regions, &self.parts[index], self.timeouts)).await?;
+                    Box::pin(wait_until_free(self.regions, &self.parts[index], self.call)).await?;
                     return Err(TxnAttemptError::Retry("conflict"));
                 }
                 AttemptEnd::Conflict(index) => {
@@ -210,7 +210,7 @@ impl LastAgentCommit<'_> {
             return Ok(AttemptEnd::Done(CommitEnd::Declined("aborted")));
         };
         let primary = Primary::LastAgent { index: choice.agent, is_hot: choice.is_hot };
-        let mut acquisition = LockAcquisition::new(self.regions, self.hints, self.parts, primary, self.timeouts);
+        let mut acquisition = LockAcquisition::new(self.regions, self.hints, self.parts, primary, self.call);
         // A decision that goes to a lost region leaves the locks in doubt until that region returns.
         let responds = async {
             if !is_recent(asked_at) && !self.is_responsive(own) {
@@ -237,7 +237,7 @@ impl LastAgentCommit<'_> {
             deferrable: own.deferrable && !choice.is_hot,
         };
         let txn = locks.txn();
-        Ok(match locks.decide_at_last_agent(own, sent, self.timeouts).await? {
+        Ok(match locks.decide_at_last_agent(own, sent, self.call).await? {
             LastAgentOutcome::Committed(response) => {
                 self.hints.decided(txn);
                 self.record_response(choice.agent, &response);
@@ -256,7 +256,7 @@ impl LastAgentCommit<'_> {
 
     /// Waits until the keys of the last agent's part `own` are free after an abort, and learns the term of its current leader.
     async fn wait_for_last_agent(&self, own: &RegionLockSpec) -> Result<(), TxnAttemptError> {
-        wait_until_free(self.regions, own, self.timeouts).await?;
+        wait_until_free(self.regions, own, self.call).await?;
         if self.query_leader(own).await?.token.is_some_and(|leader| leader.region_id != own.region.0) {
             // A merge or a split has given the keys to another region, so the parts are outdated.
             return Err(TxnAttemptError::Retry("split"));
@@ -297,7 +297,7 @@ impl LastAgentCommit<'_> {
             return Ok(CommitEnd::Declined("swap"));
         }
         let primary = Primary::Racing { index, returns_failed_txn: self.txn.failure.is_empty() };
-        let mut acquisition = LockAcquisition::new(self.regions, self.hints, self.parts, primary, self.timeouts);
+        let mut acquisition = LockAcquisition::new(self.regions, self.hints, self.parts, primary, self.call);
         let conflict = match acquisition.round(Some(index)).await {
             Err(AcquireLocksError::Answer(region_response::Result::Txn(lost))) => {
                 return Ok(CommitEnd::Unchanged(lost));
@@ -324,7 +324,7 @@ impl LastAgentCommit<'_> {
     async fn query_leader(&self, part: &RegionLockSpec) -> Result<KnownLeader, AcquireLocksError> {
         let op = region_request::Op::Hold(HoldRequest::default());
         let region_call = RegionCall { anchor: part.key(), within: |range: &KeyRange| part.lies_in(range), op: &op };
-        match Box::pin(self.regions.call(region_call, self.timeouts)).await {
+        match Box::pin(self.regions.call(region_call, self.call)).await {
             Ok(region_response::Result::Hold(response)) => {
                 Ok(response.leader.map(|token| self.hints.learn_leader(token)).unwrap_or_default())
             }

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 use braid_proto::etcd::etcdserverpb::{RequestOp, TxnRequest, request_op};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{AttachLeaseRequest, region_request, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_core::eval::{EvalLeases, EvalRequest};
 use bytes::Bytes;
@@ -43,8 +43,8 @@ impl KnownLeases {
     ///
     /// # Errors
     /// The lease's region does not respond in time.
-    pub async fn has_changed(&self, context: &ProxyContext, timeouts: Timeouts) -> Result<bool, TxnAttemptError> {
-        let asked = self.missing.iter().map(|id| lease::state(context, *id, true, timeouts));
+    pub async fn has_changed(&self, context: &ProxyContext, call: RequestContext) -> Result<bool, TxnAttemptError> {
+        let asked = self.missing.iter().map(|id| lease::state(context, *id, true, call));
         let states = try_join_all(asked).await?;
         Ok(states.iter().any(|state| state.granted_ttl != 0))
     }
@@ -58,12 +58,11 @@ pub async fn attach_leases(
     context: &ProxyContext,
     request: &EvalRequest,
     parts: &mut [ParticipantPlan],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<KnownLeases, TxnAttemptError> {
     let place = |(key, lease): (Bytes, i64)| Some((part_of(parts, &key)?, lease));
     let questions: BTreeSet<(usize, i64)> = named(request).into_iter().filter_map(place).collect();
-    let asked: Vec<_> =
-        questions.iter().map(|(at, lease)| attach_one(context, &parts[*at], *lease, timeouts)).collect();
+    let asked: Vec<_> = questions.iter().map(|(at, lease)| attach_one(context, &parts[*at], *lease, call)).collect();
     let found: Vec<bool> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     let mut known = KnownLeases::default();
     for ((at, lease), found) in questions.into_iter().zip(found) {
@@ -84,12 +83,12 @@ async fn attach_one(
     context: &ProxyContext,
     part: &ParticipantPlan,
     id: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<bool, TxnAttemptError> {
     let op = region_request::Op::AttachLease(AttachLeaseRequest { id });
     let within = |range: &KeyRange| part.lies_in(range);
     let region_call = RegionCall { anchor: part.key(), within, op: &op };
-    match context.regions.call(region_call, timeouts).await {
+    match context.regions.call(region_call, call).await {
         Ok(region_response::Result::AttachLease(response)) => Ok(response.found),
         Ok(other) => Err(unexpected(other).into()),
         Err(CallError::Spread | CallError::TooLarge) => Err(TxnAttemptError::Retry("split")),

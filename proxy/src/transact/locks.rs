@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::locks::{self, AcquireLocksError, GrantedLock, TxnLocks};
 use braid_store_client::lost_region;
 use tokio::time::Instant;
@@ -29,26 +29,26 @@ pub async fn take(
     context: &Arc<ProxyContext>,
     parts: &[ParticipantPlan],
     puts: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<HeldTxnLocks, TxnAttemptError> {
     // A transaction on a contended key does not wait to be batched: the others that could join it are waiting for its locks.
     let deferrable =
         context.txn_hints.concurrency.is_high() && !context.txn_hints.locks.conflicts.is_contended(&parts[0].ranges);
-    let (parts, brief) = prepare(context, parts, puts, deferrable, timeouts).await?;
+    let (parts, brief) = prepare(context, parts, puts, deferrable, call).await?;
     Ok(TxnLocks::take(&context.regions, &context.txn_hints.locks, &parts, brief).await?)
 }
 
-/// Waits until the regions of `parts` respond. Returns the lock requests, and their timeouts.
+/// Waits until the regions of `parts` respond. Returns the lock requests, and the context to send them with.
 pub async fn prepare(
     context: &ProxyContext,
     parts: &[ParticipantPlan],
     puts: bool,
     deferrable: bool,
-    timeouts: Timeouts,
-) -> Result<(Vec<locks::RegionLockSpec>, Timeouts), TxnAttemptError> {
+    call: RequestContext,
+) -> Result<(Vec<locks::RegionLockSpec>, RequestContext), TxnAttemptError> {
     let begun = Instant::now();
     for part in parts {
-        context.regions.ready(&part.route, timeouts).await?;
+        context.regions.ready(&part.route, call).await?;
     }
     let part = |part: &ParticipantPlan| locks::RegionLockSpec {
         region: part.route.region,
@@ -62,14 +62,14 @@ pub async fn prepare(
     };
     let parts: Vec<locks::RegionLockSpec> = parts.iter().map(part).collect();
     // A region that has just taken long to answer is only slow. It gets as long again, or no attempt would ever succeed.
-    let brief = Timeouts { lost_after: Some(plus_round_trips(HELD_UP) + begun.elapsed()), ..timeouts };
+    let brief = call.giving_up_after(plus_round_trips(HELD_UP) + begun.elapsed());
     Ok((parts, brief))
 }
 
 /// Releases the locks of a transaction that ends without a decision. Fails if they have not existed until now: then others may have changed
 /// what was read under them.
-pub async fn end(locks: TxnLocks, timeouts: Timeouts) -> Result<(), TxnAttemptError> {
-    let stand = locks.are_held(timeouts).await;
+pub async fn end(locks: TxnLocks, call: RequestContext) -> Result<(), TxnAttemptError> {
+    let stand = locks.are_held(call).await;
     locks.start_release_all().await;
     if stand? { Ok(()) } else { Err(TxnAttemptError::Retry("over")) }
 }

@@ -3,7 +3,7 @@
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_core::eval::compare_keys;
 use braid_store_core::view::RangeCompare;
 use braid_world::world;
@@ -26,11 +26,11 @@ pub async fn deciding_key(
     context: &ProxyContext,
     (planned, compare): (&PlannedRead, &Compare),
     revision: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     let mut reads = Vec::new();
-    for (_, span) in context.regions.split_by_region(&planned.span, timeouts).await? {
-        reads.push(deciding_key_in(context, span, RangeRequest { revision, ..planned.request() }, compare, timeouts));
+    for (_, span) in context.regions.split_by_region(&planned.span, call).await? {
+        reads.push(deciding_key_in(context, span, RangeRequest { revision, ..planned.request() }, compare, call));
     }
     let (mut reads, mut found) = (futures::stream::iter(reads).buffered(FANOUT), None);
     while !fails(compare, found.as_ref())
@@ -46,11 +46,11 @@ async fn deciding_key_in(
     mut rest: KeyRange,
     request: RangeRequest,
     compare: &Compare,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Option<KeyValue>, Status> {
     let (mut limit, mut found) = (world::limit(FIRST_KEYS) as i64, None);
     while !rest.is_empty() && !fails(compare, found.as_ref()) {
-        let piece = next_keys(context, RangeRequest { limit, ..request.clone() }, &mut rest, timeouts).await?;
+        let piece = next_keys(context, RangeRequest { limit, ..request.clone() }, &mut rest, call).await?;
         let bytes = piece.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         limit = ((piece.len() * PIECE_BYTES / bytes.max(1)) as i64).clamp(1, PIECE_KEYS.min(4 * limit));
         found = piece.iter().find(|kv| fails(compare, Some(*kv))).or(found.as_ref()).or(piece.first()).cloned();

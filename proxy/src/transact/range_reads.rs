@@ -16,7 +16,7 @@ use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::key_set::within;
 use braid_proto::pb::{Change, RangeDelete, TxnShare, region_response};
 use braid_proto::range::{Fetch, fetch, finish, for_each_region, merge};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision::ReadBound;
 use braid_store_core::eval::{self, EvalRequest, is_separable};
 use bytes::Bytes;
@@ -175,10 +175,10 @@ pub async fn read_historical(
     request: &EvalRequest,
     answer: &mut region_response::Result,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(), Status> {
     let named = open(request, answer).into_iter().filter(|open| open.request.revision > 0);
-    read_all(context, named.collect(), &OwnWrites::default(), bound, timeouts).await
+    read_all(context, named.collect(), &OwnWrites::default(), bound, call).await
 }
 
 /// Reads the other ranges, from the state at the bound and the transaction's own changes.
@@ -191,10 +191,10 @@ pub async fn read_current(
     answer: &mut region_response::Result,
     own: &OwnWrites,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(), Status> {
     let unnamed = open(request, answer).into_iter().filter(|open| open.request.revision <= 0);
-    read_all(context, unnamed.collect(), own, bound, timeouts).await
+    read_all(context, unnamed.collect(), own, bound, call).await
 }
 
 /// Reads each range into its response, at the bound, which has all changes that the ranges should see.
@@ -205,10 +205,10 @@ pub async fn read_all_at(
     context: &ProxyContext,
     ranges: Vec<(&RangeRequest, &mut RangeResponse)>,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(), Status> {
     let open = ranges.into_iter().map(|(request, response)| PendingRangeRead { request, response, after: 0 }).collect();
-    read_all(context, open, &OwnWrites::default(), bound, timeouts).await
+    read_all(context, open, &OwnWrites::default(), bound, call).await
 }
 
 async fn read_all(
@@ -216,16 +216,16 @@ async fn read_all(
     open: Vec<PendingRangeRead<'_>>,
     own: &OwnWrites,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(), Status> {
     let (asked, answers): (Vec<_>, Vec<_>) =
         open.into_iter().map(|open| ((open.request, open.after), open.response)).unzip();
     let whole: Vec<_> = asked.iter().map(|(request, after)| own.whole_read(request, *after)).collect();
     let batch: Vec<&RangeRequest> = whole.iter().flatten().collect();
-    let mut batched = Box::pin(batch_get::get_all(context, &batch, bound.revision, timeouts)).await?.into_iter();
+    let mut batched = Box::pin(batch_get::get_all(context, &batch, bound.revision, call)).await?.into_iter();
     let reads = asked.into_iter().zip(&whole).map(|((request, after), whole)| {
         let before = whole.as_ref().and_then(|_| batched.next()).flatten();
-        read(context, request, (own, after), before, bound, timeouts)
+        read(context, request, (own, after), before, bound, call)
     });
     fill(answers, reads.collect()).await
 }
@@ -237,7 +237,7 @@ async fn read(
     (own, after): (&OwnWrites, usize),
     batched: Option<RangeResponse>,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     let span = KeyRange::user(&request.key, &request.range_end);
     let (touched, parts) = (own.of(&span, after), own.not_range_deleted(&span, after));
@@ -245,10 +245,10 @@ async fn read(
         return Ok(if touched.0.is_empty() { before } else { touched.laid_over(request, before) });
     }
     if touched.0.is_empty() && parts == [span] {
-        return read_at(context, request, bound, timeouts).await;
+        return read_at(context, request, bound, call).await;
     }
     let wide = touched.widen(request);
-    let reads: Vec<_> = parts.iter().map(|part| snapshot(context, &wide, part, bound, timeouts)).collect();
+    let reads: Vec<_> = parts.iter().map(|part| snapshot(context, &wide, part, bound, call)).collect();
     let before: Vec<_> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await?;
     Ok(touched.laid_over(request, merge(&wide, before)))
 }
@@ -261,14 +261,10 @@ async fn read_at(
     context: &ProxyContext,
     request: &RangeRequest,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, Status> {
     let span = KeyRange::user(&request.key, &request.range_end);
-    if span.is_empty() {
-        Ok(RangeResponse::default())
-    } else {
-        snapshot(context, request, &span, bound, timeouts).await
-    }
+    if span.is_empty() { Ok(RangeResponse::default()) } else { snapshot(context, request, &span, bound, call).await }
 }
 
 /// Puts the results of `reads` into `answers`, which keep their headers.

@@ -14,7 +14,7 @@ use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{region_request, region_response};
 use braid_proto::span::txn_writes;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::read_revision::ReadBound;
 use braid_store_client::regions::{CallError, RegionCall};
 use braid_store_core::eval::is_separable;
@@ -37,7 +37,7 @@ pub async fn run(
     context: &ProxyContext,
     txn: &TxnRequest,
     plan: &TxnPlan,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Option<TxnResponse>, TxnAttemptError> {
     let Some((first, _)) = plan.locks.first().filter(|_| !plan.range_reads.is_empty()) else { return Ok(None) };
     if names_revision(txn) || reads_between(txn) {
@@ -45,19 +45,19 @@ pub async fn run(
     }
     let writes = txn_writes(txn);
     if writes {
-        wait_for_range_regions(context, plan, timeouts).await?;
+        wait_for_range_regions(context, plan, call).await?;
     }
     let own = without_ranges(txn.clone(), &strip_user(&first.start).unwrap_or_default());
     let within = |range: &KeyRange| plan.locks.iter().all(|(span, _)| range.contains_range(span));
     let op = region_request::Op::Txn(own);
     let region_call = RegionCall { anchor: &first.start, within, op: &op };
-    let answer = match context.regions.call(region_call, timeouts).await {
+    let answer = match context.regions.call(region_call, call).await {
         Ok(region_response::Result::Txn(answer)) => answer,
         Ok(other) => return Err(unexpected(other).into()),
         Err(CallError::Spread | CallError::TooLarge) => return Ok(None),
         Err(CallError::Failed(status)) => return Err(status.into()),
     };
-    read_ranges(context, txn, answer, timeouts).await.map(Some)
+    read_ranges(context, txn, answer, call).await.map(Some)
 }
 
 /// Completes `answer`, the response to `txn` [without its ranges](without_ranges).
@@ -65,18 +65,18 @@ pub async fn read_ranges(
     context: &ProxyContext,
     txn: &TxnRequest,
     mut answer: TxnResponse,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<TxnResponse, TxnAttemptError> {
     let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-    let (mut wait, timeouts) = (MemoryWait::default(), timeouts.after_auth_check());
+    let (mut wait, call) = (MemoryWait::default(), call.after_auth_check());
     loop {
         let mut path = ExecutionPath::default();
         path.follow(txn, &mut answer);
         let changed = !path.written.is_empty();
-        match path.read(context, revision, timeouts).await {
+        match path.read(context, revision, call).await {
             Ok(()) => return Ok(answer),
             Err(why) if changed => {
-                wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?
+                wait.after(why, call.deadline()).await.map_err(|why| committed_but_unread(revision, &why))?
             }
             Err(why) if overtaken(&why, 0) => return Err(TxnAttemptError::Retry("compacted")),
             Err(why) => return Err(why.into()),
@@ -118,7 +118,7 @@ impl<'a> ExecutionPath<'a> {
     }
 
     /// Reads the remaining ranges. `revision` is the transaction's own, or its bound if it has changed nothing.
-    async fn read(self, context: &ProxyContext, revision: i64, timeouts: Timeouts) -> Result<(), Status> {
+    async fn read(self, context: &ProxyContext, revision: i64, call: RequestContext) -> Result<(), Status> {
         let Self { written, open } = self;
         let before = revision - i64::from(!written.is_empty());
         sabotage!(M9, let before = revision);
@@ -135,7 +135,7 @@ impl<'a> ExecutionPath<'a> {
         }
         let mut reads = Vec::new();
         for (revision, ranges) in by_revision {
-            reads.push(range_reads::read_all_at(context, ranges, ReadBound { revision, compacted: 0 }, timeouts));
+            reads.push(range_reads::read_all_at(context, ranges, ReadBound { revision, compacted: 0 }, call));
         }
         try_join_all(reads).await.map(drop)
     }

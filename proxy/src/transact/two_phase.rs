@@ -16,7 +16,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, TxnShare, region_request, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::locks::{DecideError, GrantedLock, TxnLocks};
 use braid_store_client::read_revision::{self, ReadBound};
 use braid_store_client::regions::{CallError, RegionCall};
@@ -90,28 +90,28 @@ pub async fn run(
     request: &EvalRequest,
     plan: &TxnPlan,
     is_retry: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<region_response::Result, TxnAttemptError> {
     let begun = Instant::now();
 
     // Step 1: divide the keys by region.
-    let mut parts = divide_by_region(context, plan, timeouts).await?;
+    let mut parts = divide_by_region(context, plan, call).await?;
     plan::assign_compares(request, &mut parts);
 
     // Step 2: evaluate without locks.
-    let earlier_bound = match evaluate_without_locks(context, request, plan, &parts, is_retry, timeouts).await? {
+    let earlier_bound = match evaluate_without_locks(context, request, plan, &parts, is_retry, call).await? {
         ControlFlow::Break(response) => return Ok(response),
         ControlFlow::Continue(bound) => bound,
     };
 
     // Step 3 begins with what may take long, and so must not happen under locks.
-    wait_for_range_regions(context, plan, timeouts).await?;
+    wait_for_range_regions(context, plan, call).await?;
     let looked = begun.elapsed();
-    let leases = attach_leases(context, request, &mut parts, timeouts).await?;
+    let leases = attach_leases(context, request, &mut parts, call).await?;
 
     // Steps 3 to 6 with a last agent. The winner of a race of compare-and-swaps returns with all its locks instead.
     let _intent = context.txn_hints.locks.conflicts.begin(parts.iter().flat_map(|part| &part.ranges));
-    let race_locks = match last_agent::run(context, request, plan, &parts, &leases, timeouts).await? {
+    let race_locks = match last_agent::run(context, request, plan, &parts, &leases, call).await? {
         ControlFlow::Break(response) => return Ok(response),
         ControlFlow::Continue(locks) => locks,
     };
@@ -119,7 +119,7 @@ pub async fn run(
 
     // Steps 3 and 4: lock all parts, and evaluate.
     let (locked, read_set) =
-        Box::pin(lock_and_read(context, request, plan, (&parts, race_locks), earlier_bound, timeouts)).await?;
+        Box::pin(lock_and_read(context, request, plan, (&parts, race_locks), earlier_bound, call)).await?;
     let evaluation = evaluate_all(context.budget(), request, plan, read_set, locked.bound, &leases).await;
     if matches!(request, EvalRequest::Txn(_)) && !surely_writes(request) {
         context.txn_hints.write_streak.note(matches!(evaluation, Ok(Evaluation::Write(..))));
@@ -130,19 +130,19 @@ pub async fn run(
         Ok(Evaluation::Write(changes, segments, mut response)) => {
             let (regions, locked_after) = (parts.len(), begun.elapsed());
             let (revision, writes) =
-                commit(context, request, plan, locked, (changes, segments), &mut response, timeouts).await?;
+                commit(context, request, plan, locked, (changes, segments), &mut response, call).await?;
             tracing::debug!(regions, ?looked, locked = ?locked_after, decided = ?begun.elapsed(), revision, "cross-region transaction");
             if has_won_race {
                 tokio::time::sleep(WINNER_DELAY).await;
             }
-            complete_committed(context, request, response, writes, revision, timeouts).await
+            complete_committed(context, request, response, writes, revision, call).await
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
         Ok(Evaluation::Read(response)) => {
-            let current = read_revision::take(&context.sequencer, timeouts).await?;
+            let current = read_revision::take(&context.sequencer, call).await?;
             sabotage!(M1, let current = locked.bound);
-            locks::end(locked.locks, timeouts).await?;
-            complete_unchanged(context, request, response, current, timeouts).await
+            locks::end(locked.locks, call).await?;
+            complete_unchanged(context, request, response, current, call).await
         }
         Ok(Evaluation::Unattached) => {
             locked.locks.start_release_all().await;
@@ -150,12 +150,12 @@ pub async fn run(
         }
         // A missing lease may have been granted before the locks were taken.
         Err(TxnAttemptError::Final(status)) if is_etcd_error(&status, error::LEASE_NOT_FOUND) => {
-            let has_changed = leases.has_changed(context, timeouts.under_locks()).await;
-            locks::end(locked.locks, timeouts).await?;
+            let has_changed = leases.has_changed(context, call.under_locks()).await;
+            locks::end(locked.locks, call).await?;
             if has_changed? { Err(TxnAttemptError::Retry("lease")) } else { Err(status.into()) }
         }
         Err(error) => {
-            locks::end(locked.locks, timeouts).await?;
+            locks::end(locked.locks, call).await?;
             Err(error)
         }
     }
@@ -170,21 +170,21 @@ async fn commit(
     locked: LockedTxn,
     (changes, segments): (Vec<Change>, DeleteSegments),
     response: &mut region_response::Result,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(i64, TxnShare), TxnAttemptError> {
     let LockedTxn { locks, granted, bound } = locked;
     let prepared = async {
         let writes = segments.expand(changes, response)?;
-        range_reads::read_historical(context, request, response, bound, timeouts.under_locks()).await?;
-        segments.read_previous(context, response, timeouts.under_locks()).await.map_err(retry_if_compacted)?;
+        range_reads::read_historical(context, request, response, bound, call.under_locks()).await?;
+        segments.read_previous(context, response, call.under_locks()).await.map_err(retry_if_compacted)?;
         let visible = if plan.range_reads.is_empty() { TxnShare::default() } else { writes.clone() };
         Ok::<_, TxnAttemptError>((visible, divide_into_shares(&granted, writes)?))
     };
     let (visible, shares) = match prepared.await {
         Ok(prepared) => prepared,
-        Err(error) => return locks::end(locks, timeouts).await.and(Err(error)),
+        Err(error) => return locks::end(locks, call).await.and(Err(error)),
     };
-    Ok((decide(context, locks, shares, timeouts).await?, visible))
+    Ok((decide(context, locks, shares, call).await?, visible))
 }
 
 /// Step 2: responds to a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.
@@ -194,7 +194,7 @@ async fn evaluate_without_locks(
     plan: &TxnPlan,
     parts: &[ParticipantPlan],
     is_retry: bool,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<ControlFlow<region_response::Result, Option<ReadBound>>, TxnAttemptError> {
     let writes = match surely_writes(request) {
         // Replicas still have the keys that are being wiped, so a repeated DeleteRange would guess wrong and wait for the lock.
@@ -209,15 +209,15 @@ async fn evaluate_without_locks(
     if writes {
         return Ok(ControlFlow::Continue(None));
     }
-    let bound = read_revision::take(&context.sequencer, timeouts).await?;
-    let read_set = read_unlocked(context, plan, bound, timeouts).await?;
+    let bound = read_revision::take(&context.sequencer, call).await?;
+    let read_set = read_unlocked(context, plan, bound, call).await?;
     if let Evaluation::Read(response) =
         evaluate_all(context.budget(), request, plan, read_set, bound, &KnownLeases::default()).await?
     {
         if matches!(request, EvalRequest::Txn(_)) && plan.writes() {
             context.txn_hints.write_streak.note(false);
         }
-        return complete_unchanged(context, request, response, bound, timeouts).await.map(ControlFlow::Break);
+        return complete_unchanged(context, request, response, bound, call).await.map(ControlFlow::Break);
     }
     Ok(ControlFlow::Continue(Some(bound)))
 }
@@ -229,27 +229,27 @@ async fn lock_and_read(
     plan: &TxnPlan,
     (parts, held): (&[ParticipantPlan], Option<locks::HeldTxnLocks>),
     earlier_bound: Option<ReadBound>,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(LockedTxn, TxnReadSet), TxnAttemptError> {
     // Needed only for the decision.
     let bound = async {
         match earlier_bound {
             Some(bound) => Ok(bound),
-            None if plan.names_revisions => read_revision::take(&context.sequencer, timeouts).await,
+            None if plan.names_revisions => read_revision::take(&context.sequencer, call).await,
             None => Ok(ReadBound { revision: context.sequencer.max_seen_revision().1, compacted: 0 }),
         }
     };
     let locked = async {
         match held {
             Some(held) => Ok(held),
-            None => locks::take(context, parts, request.has_puts(), timeouts).await,
+            None => locks::take(context, parts, request.has_puts(), call).await,
         }
     };
     let (locked, bound) = tokio::join!(locked, bound);
     let (locks, mut granted) = locked?;
-    let timeouts = timeouts.under_locks();
+    let call = call.under_locks();
     let read =
-        async { Ok::<_, TxnAttemptError>((bound?, fetch_under_locks(context, parts, &mut granted, timeouts).await?)) };
+        async { Ok::<_, TxnAttemptError>((bound?, fetch_under_locks(context, parts, &mut granted, call).await?)) };
     match read.await {
         Ok((bound, read_set)) => Ok((LockedTxn { locks, granted, bound }, read_set)),
         Err(error) => {
@@ -266,14 +266,14 @@ async fn complete_committed(
     response: region_response::Result,
     own: TxnShare,
     revision: i64,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<region_response::Result, TxnAttemptError> {
     let mut response = with_revisions(response, Some(revision), revision - 1);
     let (own, before) = (OwnWrites::new(own, revision), ReadBound { revision: revision - 1, compacted: 0 });
     sabotage!(M9, let before = ReadBound { revision, ..before });
-    let (mut wait, timeouts) = (MemoryWait::default(), timeouts.after_auth_check());
-    while let Err(why) = range_reads::read_current(context, request, &mut response, &own, before, timeouts).await {
-        wait.after(why, timeouts.deadline).await.map_err(|why| committed_but_unread(revision, &why))?;
+    let (mut wait, call) = (MemoryWait::default(), call.after_auth_check());
+    while let Err(why) = range_reads::read_current(context, request, &mut response, &own, before, call).await {
+        wait.after(why, call.deadline()).await.map_err(|why| committed_but_unread(revision, &why))?;
     }
     Ok(response)
 }
@@ -293,10 +293,10 @@ async fn guess_writes(context: &ProxyContext, request: &EvalRequest, plan: &TxnP
     if plan.reads.len() > UNLOCKED_READS_MAX {
         return true;
     }
-    let timeouts = Timeouts::within(GUESS_TIMEOUT).reporting_shortage();
+    let call = RequestContext::internal(GUESS_TIMEOUT).reporting_shortage();
     let reads = plan.reads.iter().map(|planned| async move {
         let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
-        serializable::nearest(context, request, &planned.span, timeouts).await
+        serializable::nearest(context, request, &planned.span, call).await
     });
     let Ok(responses) = try_join_all(reads).await else { return false };
     let mut read_set = TxnReadSet::default();
@@ -320,15 +320,15 @@ async fn read_unlocked(
     context: &ProxyContext,
     plan: &TxnPlan,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<TxnReadSet, TxnAttemptError> {
     let reads = plan.reads.iter().map(|planned| async move {
         if let ReadKind::Compare(compare) = &planned.kind {
-            return range_compare::deciding_key(context, (planned, compare), bound.revision, timeouts)
+            return range_compare::deciding_key(context, (planned, compare), bound.revision, call)
                 .await
                 .map_err(retry_if_compacted);
         }
-        read_at_bound(context, planned, bound, timeouts).await
+        read_at_bound(context, planned, bound, call).await
     });
     let reads: Vec<_> = reads.collect();
     let responses: Vec<_> = futures::stream::iter(reads).buffered(UNLOCKED_READS_MAX).try_collect().await?;
@@ -345,7 +345,7 @@ async fn fetch_under_locks(
     context: &ProxyContext,
     parts: &[ParticipantPlan],
     granted: &mut [GrantedLock],
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<TxnReadSet, TxnAttemptError> {
     let (mut read_set, mut left) = (TxnReadSet::default(), Vec::new());
     for (part, lock) in parts.iter().zip(granted) {
@@ -360,8 +360,8 @@ async fn fetch_under_locks(
     if left.is_empty() {
         return Ok(read_set);
     }
-    let bound = read_revision::take(&context.sequencer, timeouts).await?;
-    let late: Vec<_> = left.into_iter().map(|planned| read_deferred(context, planned, bound, timeouts)).collect();
+    let bound = read_revision::take(&context.sequencer, call).await?;
+    let late: Vec<_> = left.into_iter().map(|planned| read_deferred(context, planned, bound, call)).collect();
     let mut late = futures::stream::iter(late).buffered(FANOUT);
     while let Some((planned, found)) = late.try_next().await? {
         match found {
@@ -385,15 +385,15 @@ async fn read_deferred<'a>(
     context: &ProxyContext,
     planned: &'a PlannedRead,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(&'a PlannedRead, DeferredReadResult<'a>), TxnAttemptError> {
     if let ReadKind::Compare(compare) = &planned.kind {
         return Ok((
             planned,
-            DeferredReadResult::Compared(compare, compare_in_region(context, compare, &planned.span, timeouts).await?),
+            DeferredReadResult::Compared(compare, compare_in_region(context, compare, &planned.span, call).await?),
         ));
     }
-    Ok((planned, DeferredReadResult::Read(read_at_bound(context, planned, bound, timeouts).await?)))
+    Ok((planned, DeferredReadResult::Read(read_at_bound(context, planned, bound, call).await?)))
 }
 
 /// Has the region of `span`, which is locked, evaluate a compare there, outside its pipeline.
@@ -401,7 +401,7 @@ async fn compare_in_region(
     context: &ProxyContext,
     compare: &Compare,
     span: &KeyRange,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeCompare, TxnAttemptError> {
     let (key, range_end) = user_range(span);
     let compare = Compare { key: key.clone(), range_end: range_end.clone(), ..compare.clone() };
@@ -409,8 +409,8 @@ async fn compare_in_region(
     let any = vec![RequestOp { request: Some(Op::RequestRange(any)) }];
     let op = region_request::Op::Txn(TxnRequest { compare: vec![compare], success: any.clone(), failure: any });
     let within = |range: &KeyRange| range.contains_range(span);
-    let call = RegionCall { anchor: &span.start, within, op: &op };
-    let response = match context.regions.call(call, timeouts).await {
+    let region_call = RegionCall { anchor: &span.start, within, op: &op };
+    let response = match context.regions.call(region_call, call).await {
         Ok(region_response::Result::Txn(response)) => response,
         Ok(other) => return Err(unexpected(other).into()),
         Err(CallError::Failed(status)) => return Err(status.into()),
@@ -427,11 +427,11 @@ async fn compare_in_region(
 pub async fn wait_for_range_regions(
     context: &ProxyContext,
     plan: &TxnPlan,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(), TxnAttemptError> {
     for span in &plan.range_reads {
-        for (route, _) in context.regions.split_by_region(span, timeouts).await? {
-            context.regions.ready(&route, timeouts).await?;
+        for (route, _) in context.regions.split_by_region(span, call).await? {
+            context.regions.ready(&route, call).await?;
         }
     }
     Ok(())
@@ -443,10 +443,10 @@ async fn complete_unchanged(
     request: &EvalRequest,
     mut response: region_response::Result,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<region_response::Result, TxnAttemptError> {
-    range_reads::read_historical(context, request, &mut response, bound, timeouts).await?;
-    match range_reads::read_current(context, request, &mut response, &OwnWrites::default(), bound, timeouts).await {
+    range_reads::read_historical(context, request, &mut response, bound, call).await?;
+    match range_reads::read_current(context, request, &mut response, &OwnWrites::default(), bound, call).await {
         Ok(()) => Ok(with_revisions(response, None, bound.revision)),
         Err(status) if overtaken(&status, 0) => Err(TxnAttemptError::Retry("compacted")),
         Err(status) => Err(status.into()),
@@ -469,11 +469,11 @@ pub fn committed_but_unread(revision: i64, why: &Status) -> Status {
 async fn divide_by_region(
     context: &ProxyContext,
     plan: &TxnPlan,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<Vec<ParticipantPlan>, TxnAttemptError> {
     let mut pieces = Vec::new();
     for (span, exclusive) in &plan.locks {
-        let found = context.regions.split_by_region(span, timeouts).await?;
+        let found = context.regions.split_by_region(span, call).await?;
         pieces.extend(found.into_iter().map(|(route, piece)| (route, piece, *exclusive)));
     }
     by_region(pieces, &plan.reads).ok_or(TxnAttemptError::Retry("split"))
@@ -484,10 +484,10 @@ async fn decide(
     context: &ProxyContext,
     locks: TxnLocks,
     shares: Vec<TxnShare>,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<i64, TxnAttemptError> {
     let txn = locks.txn();
-    let revision = locks.decide(shares, timeouts).await.map_err(|why| match why {
+    let revision = locks.decide(shares, call).await.map_err(|why| match why {
         DecideError::Over => TxnAttemptError::Retry("over"),
         DecideError::TooLarge => too_large().into(),
         DecideError::Answer(other) => unexpected(other).into(),
@@ -602,9 +602,9 @@ async fn read_at_bound(
     context: &ProxyContext,
     planned: &PlannedRead,
     bound: ReadBound,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<RangeResponse, TxnAttemptError> {
-    snapshot(context, &planned.request(), &planned.span, bound, timeouts).await.map_err(retry_if_compacted)
+    snapshot(context, &planned.request(), &planned.span, bound, call).await.map_err(retry_if_compacted)
 }
 
 /// Converts the error of a read at a bound.

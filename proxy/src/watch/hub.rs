@@ -23,7 +23,7 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{FeedMessage, FrontierNudge, Unfollow, WatchOrder, feed_message, watch_order};
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::retry;
 use braid_world::invariant::{Invariant, broken};
 use futures::StreamExt;
@@ -416,12 +416,12 @@ impl WatchHub {
 
     /// Finds out where to follow a piece, taking into account why it is no longer followed.
     async fn locate(&self, piece: u64, range: KeyRange, attempt: u32, trouble: RelocateReason) {
-        let timeouts = Timeouts::within(plus_round_trips(PLACE_TIMEOUT));
+        let call = RequestContext::internal(plus_round_trips(PLACE_TIMEOUT));
         let key = range.start.clone();
         let mut last = attempt.saturating_sub(1);
         if let RelocateReason::Rejected(store, _) | RelocateReason::Lost(store) = trouble
             && last >= PATIENT
-            && let Ok(route) = self.regions.find(&key, timeouts).await
+            && let Ok(route) = self.regions.find(&key, call).await
             && route.leader().is_some_and(|leader| leader != store)
         {
             // While this piece was waiting for its turn, the leader was found. No long pause is needed.
@@ -432,18 +432,19 @@ impl WatchHub {
             RelocateReason::None => tokio::time::sleep(retry::pause(last)).await,
             RelocateReason::Rejected(store, why) => {
                 tracing::debug!(%store, ?why, attempt, "store rejected a watch subscription");
-                self.regions.on_region_error(&key, store, Some(why), last, timeouts).await;
+                self.regions.on_region_error(&key, store, Some(why), last, call).await;
             }
-            RelocateReason::Lost(store) => self.regions.on_region_error(&key, store, None, last, timeouts).await,
+            RelocateReason::Lost(store) => self.regions.on_region_error(&key, store, None, last, call).await,
         }
-        let pieces = match self.regions.split_by_region(&range, Timeouts::within(plus_round_trips(PLACE_TIMEOUT))).await
-        {
-            Ok(pieces) => pieces,
-            Err(why) => {
-                tracing::debug!(why = why.message(), attempt, "no route for a watch");
-                return self.with(|merge| merge.not_placed(piece));
-            }
-        };
+        let pieces =
+            match self.regions.split_by_region(&range, RequestContext::internal(plus_round_trips(PLACE_TIMEOUT))).await
+            {
+                Ok(pieces) => pieces,
+                Err(why) => {
+                    tracing::debug!(why = why.message(), attempt, "no route for a watch");
+                    return self.with(|merge| merge.not_placed(piece));
+                }
+            };
         let tiles = pieces.into_iter().map(|(route, range)| PieceRoute {
             range,
             region: route.region,

@@ -65,15 +65,13 @@ pub fn in_time_for(timeout: Duration) -> Duration {
     timeout.saturating_sub((timeout / 20).min(MARGIN_MAX))
 }
 
-/// What a request's metadata says about waiting.
+/// A request's deadline, and the other limits on its waits. Permissions are in the request's [context](crate::RequestContext).
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// When the request must have been answered.
     pub deadline: Instant,
     /// Metadata `hasleader`: without a leader the error is "no leader" instead of a timeout.
     pub require_leader: bool,
-    /// If a region has not answered anyone for this long, the request gives up and names it, instead of waiting until the deadline.
-    pub lost_after: Option<Duration>,
     /// See [`Self::when_partitioned`].
     pub leader_by: Option<Instant>,
     /// See [`Self::reading`].
@@ -82,18 +80,10 @@ pub struct Timeouts {
     pub step_ms: u32,
     /// How long the client waits beyond the deadline.
     pub spare_ms: u32,
-    /// See [`Self::restarting`].
-    pub restarts: bool,
-    /// See [`Self::under_locks`].
-    pub holds_locks: bool,
-    /// See [`Self::reporting_shortage`].
-    pub reports_shortage: bool,
-    /// The version of users and roles that has authorised the request. If that is outdated, the request's next step fails (rule A1).
-    pub auth_version: Option<u64>,
 }
 
 impl Timeouts {
-    /// For a request that has just arrived: the client's `grpc-timeout` or `timeout_max`, whichever is shorter.
+    /// The limits of a request that has just arrived: the client's `grpc-timeout` or `timeout_max`, whichever is shorter.
     pub fn of(metadata: &MetadataMap, timeout_max: Duration) -> Self {
         let client = client_timeout(metadata).unwrap_or(Duration::MAX);
         let timeout = client.min(timeout_max);
@@ -101,55 +91,31 @@ impl Timeouts {
         Self { require_leader, step_ms: millis(timeout), spare_ms: millis(client - timeout), ..Self::within(timeout) }
     }
 
-    /// For a request that comes from this process.
+    /// The limits of work that begins in this process.
     pub fn within(timeout: Duration) -> Self {
         let deadline = batch::now() + timeout;
-        Self {
-            deadline,
-            require_leader: false,
-            lost_after: None,
-            leader_by: None,
-            pages_by: None,
-            step_ms: 0,
-            spare_ms: 0,
-            restarts: false,
-            holds_locks: false,
-            reports_shortage: false,
-            auth_version: None,
-        }
+        Self { deadline, require_leader: false, leader_by: None, pages_by: None, step_ms: 0, spare_ms: 0 }
     }
 
-    /// The same, but a store that reads a page may take as long as the client with this `metadata` waits.
+    /// Lets a store that reads a page take as long as the client with this `metadata` waits.
     pub fn reading(self, metadata: &MetadataMap) -> Self {
         let pages_by = Some(Instant::now() + client_timeout(metadata).unwrap_or(READING_MAX));
         Self { pages_by, step_ms: self.left_ms(), ..self }
     }
 
-    /// The same with all its time again, as far as the client waits. What the request has waited for is advancing.
+    /// Gives the request all its time again, as far as the client waits. Call this when the awaited work has advanced.
     pub fn prolonged(self) -> Self {
         let more = self.step_ms.saturating_sub(self.left_ms()).min(self.spare_ms);
         let deadline = self.deadline + Duration::from_millis(more.into());
         Self { deadline, spare_ms: self.spare_ms - more, ..self }
     }
 
-    /// The same, but it can be [prolonged](Self::prolonged) without limit. The caller must drop the request when its client leaves.
+    /// Lets the request be [prolonged](Self::prolonged) without limit. The caller must drop the request when its client leaves.
     pub fn prolongable(self) -> Self {
         Self { step_ms: self.left_ms(), spare_ms: u32::MAX, ..self }
     }
 
-    /// The same for a request of several steps. Instead of being prolonged, a step fails with `LARGE_DELETE_RUNNING`, so that the caller
-    /// can prolong all steps, or stop if its client has left.
-    pub fn restarting(self) -> Self {
-        Self { restarts: true, ..self }
-    }
-
-    /// The same, but a step for which a store has no memory is not repeated. It fails with a
-    /// [shortage](braid_common::budget::MemoryBudget::shortage), so that the caller can release its own memory before it waits.
-    pub fn reporting_shortage(self) -> Self {
-        Self { reports_shortage: true, ..self }
-    }
-
-    /// The same, but a request that reads pages has all its time for waiting again. The steps before may have used it up by reading.
+    /// Gives a request that reads pages all its time for waiting again. Earlier steps may have spent that time on reading.
     pub fn renewed(self) -> Self {
         match self.pages_by {
             Some(by) => Self { deadline: by.min(Instant::now() + Duration::from_millis(self.step_ms.into())), ..self },
@@ -157,12 +123,12 @@ impl Timeouts {
         }
     }
 
-    /// The same after a store has worked on a page for so long and then rejected it or become unresponsive. That was no wait.
+    /// Adds the time that a store `took` for a page before it rejected the page or became unresponsive. Reading is not waiting.
     pub fn after_reading(self, took: Duration) -> Self {
         self.pages_by.map_or(self, |by| Self { deadline: by.min(self.deadline + took), ..self })
     }
 
-    /// The same for a store's answer to `op`.
+    /// The limits for a store's answer to `op`.
     pub fn for_response(self, op: &region_request::Op) -> Self {
         match (self.pages_by, op) {
             (Some(deadline), region_request::Op::Read(ReadRequest { range: Some(range), .. })) if is_page(range) => {
@@ -173,35 +139,14 @@ impl Timeouts {
         }
     }
 
-    /// The same, but if the request needs a region that is lost, its client is told which one. This is for requests that may need several
-    /// regions. etcd has no error for that, because it never loses only a part of the keys.
-    pub fn reporting_lost_regions(self) -> Self {
-        Self { lost_after: Some(lost_after()), ..self }
-    }
-
-    /// The same for the rest of a request whose permissions the sequencer has found current, when it gave it a number or a bound.
-    pub fn after_auth_check(self) -> Self {
-        Self { auth_version: None, ..self }
-    }
-
-    /// Whether an older version of users and roles than the `current` one has authorised the request.
-    pub fn is_auth_outdated(&self, current: u64) -> bool {
-        self.auth_version.is_some_and(|version| version < current)
-    }
-
-    /// The same while the request has locks. Connections have more [room](braid_proto::queue_limits) for it.
-    pub fn under_locks(self) -> Self {
-        Self { holds_locks: true, ..self }
-    }
-
-    /// The same in a process that most likely does not reach the others. Each step of the request looks for a leader only for a moment, so
-    /// that its client can soon try another server. Whoever does respond may take as long as before.
+    /// The limits in a process that most likely does not reach the others. Each step of the request looks for a leader only for a moment,
+    /// so that the client can soon try another server. A leader that does respond may take as long as before.
     pub fn when_partitioned(self) -> Self {
         Self { leader_by: Some(Instant::now() + election_timing::plus_round_trips(LEADER_SEARCH_TIMEOUT)), ..self }
     }
 
-    /// The same for the next step of the request. The steps before have found their leaders, so this one may look for its own as long as
-    /// they did. Otherwise see [`Self::renewed`].
+    /// The limits for the next step of the request. [When partitioned](Self::when_partitioned), each step has its own moment to look for a
+    /// leader. Otherwise the limits are [renewed](Self::renewed).
     pub fn for_next_step(self) -> Self {
         if self.leader_by.is_some() { self.when_partitioned() } else { self.renewed() }
     }
@@ -217,7 +162,7 @@ impl Timeouts {
         self.leader_by.map_or(self.deadline, |by| by.min(self.deadline))
     }
 
-    /// Whether the request no longer waits for them.
+    /// Whether the request no longer waits for leaders and placement.
     pub fn is_leader_overdue(&self) -> bool {
         Instant::now() >= self.leader_deadline()
     }
@@ -246,7 +191,7 @@ pub fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     grpc_timeout(headers.get(&TIMEOUT)?.to_str().ok()?)
 }
 
-/// Changes that time. One of more than a day does not fit into the header as milliseconds, and stays as it is.
+/// Sets the timeout in `headers`. A timeout of more than a day does not fit into the header as milliseconds, so the header stays unchanged.
 pub fn set_timeout(headers: &mut HeaderMap, timeout: Duration) {
     if let Some(text) = Some(format!("{}m", timeout.as_millis())).filter(|text| grpc_timeout(text).is_some()) {
         headers.insert(TIMEOUT.clone(), text.try_into().expect("digits and a letter"));

@@ -14,10 +14,11 @@
 //! | [`stores`] | calls and connections to stores |
 //! | [`locks`] | the locks and the decision of a transaction over several regions |
 //! | [`lost_region`], [`region_health`] | regions that do not answer |
-//! | [`read_revision`], [`deadline`] | revisions to read at, time limits |
+//! | [`RequestContext`], [`deadline`] | what each step knows about its request: permissions and time limits |
+//! | [`read_revision`] | revisions to read at |
 //! | [`trace`] | where the time of a request goes |
 //!
-//! It owns no state, only caches, which refusals correct.
+//! The crate owns no state, only caches, which refusals correct.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 // There is one for each request in progress. What requests hardly ever need, such as a call to placement, should be boxed.
@@ -30,6 +31,7 @@ pub mod operation;
 pub mod read_revision;
 pub mod region_health;
 pub mod regions;
+mod request_context;
 pub mod retry;
 pub mod route_table;
 pub mod router;
@@ -37,3 +39,4 @@ pub mod stores;
 pub mod trace;
 
 pub use regions::RegionClient;
+pub use request_context::RequestContext;

@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use crate::deadline::Timeouts;
+use crate::RequestContext;
 use crate::lost_region;
 use crate::regions::{CallError, RegionCall, RegionClient};
 
@@ -186,9 +186,9 @@ impl TxnLocks {
         regions: &Arc<RegionClient>,
         hints: &LockHints,
         parts: &[RegionLockSpec],
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<(Self, Vec<GrantedLock>), AcquireLocksError> {
-        LockAcquisition::new(regions, hints, parts, Primary::Lowest, timeouts).lock_in_key_order().await
+        LockAcquisition::new(regions, hints, parts, Primary::Lowest, call).lock_in_key_order().await
     }
 
     fn new(regions: &Arc<RegionClient>, primary: &RegionLockSpec) -> Self {
@@ -214,10 +214,10 @@ impl TxnLocks {
     ///
     /// # Errors
     /// The primary does not answer.
-    pub async fn are_held(&self, timeouts: Timeouts) -> Result<bool, Status> {
+    pub async fn are_held(&self, call: RequestContext) -> Result<bool, Status> {
         let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(self.txn), ..OutcomeRequest::default() });
         let region_call = RegionCall { anchor: &self.primary, within: |_: &_| true, op: &op };
-        match self.regions.call(region_call, timeouts).await {
+        match self.regions.call(region_call, call).await {
             Ok(region_response::Result::Outcome(answer)) => Ok(answer.outcome() == outcome_response::Outcome::Later),
             Err(CallError::Failed(status)) => Err(status),
             Ok(_) | Err(CallError::Spread | CallError::TooLarge) => Ok(false),
@@ -229,7 +229,7 @@ impl TxnLocks {
     /// If there is no response, or the future is dropped, the transaction may have committed, and its shares need their locks. So only the
     /// primary's lock is released, which has no effect after a decision. Otherwise the keys would stay locked until the primary has missed
     /// its heartbeats.
-    pub async fn decide(mut self, mut shares: Vec<TxnShare>, timeouts: Timeouts) -> Result<i64, DecideError> {
+    pub async fn decide(mut self, mut shares: Vec<TxnShare>, call: RequestContext) -> Result<i64, DecideError> {
         if let Some(own) = shares.iter().position(|share| share.key == self.primary) {
             shares[..=own].rotate_right(1);
         }
@@ -237,7 +237,7 @@ impl TxnLocks {
         self.in_doubt = shares.first().and_then(|own| own.token);
         let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent: None });
         let region_call = RegionCall { anchor: &self.primary, within: |_: &_| true, op: &op };
-        let why = match self.regions.call(region_call, timeouts).await {
+        let why = match self.regions.call(region_call, call).await {
             Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => {
                 self.in_doubt = None;
                 return Ok(revision);
@@ -264,7 +264,7 @@ impl TxnLocks {
         mut self,
         own: &RegionLockSpec,
         sent: LastAgent,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<LastAgentOutcome, AcquireLocksError> {
         // From here on, shares may need the locks, so dropping this future must not release them.
         let asked = std::mem::take(&mut self.requested_keys);
@@ -272,7 +272,7 @@ impl TxnLocks {
         let op =
             region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares, last_agent: Some(Box::new(sent)) });
         let region_call = RegionCall { anchor: own.key(), within: |range: &KeyRange| own.lies_in(range), op: &op };
-        let outcome = match self.regions.call(region_call, timeouts).await {
+        let outcome = match self.regions.call(region_call, call).await {
             Ok(region_response::Result::Txn(response)) if has_written(&response) => {
                 return Ok(LastAgentOutcome::Committed(response));
             }
@@ -300,8 +300,8 @@ impl TxnLocks {
     }
 
     /// Releases all locks, and waits for the regions' responses.
-    pub async fn release(mut self, timeouts: Timeouts) {
-        release(Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.requested_keys), timeouts).await;
+    pub async fn release(mut self, call: RequestContext) {
+        release(Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.requested_keys), call).await;
     }
 
     /// Releases all locks without waiting for the responses. On return the releases have been sent, so later requests arrive after them.
@@ -310,16 +310,21 @@ impl TxnLocks {
         if asked.is_empty() {
             return;
         }
-        send(release(Arc::clone(&self.regions), txn, asked, Timeouts::within(plus_round_trips(RELEASE_TIMEOUT)))).await;
+        send(release(
+            Arc::clone(&self.regions),
+            txn,
+            asked,
+            RequestContext::internal(plus_round_trips(RELEASE_TIMEOUT)),
+        ))
+        .await;
     }
 
     /// Releases only `locks`, without waiting for the responses. The releases are retried until the transaction's deadline, because a
     /// transaction that requests these keys again would wait for its own locks.
-    async fn start_release(&self, locks: Vec<GrantedLock>, timeouts: Timeouts) {
+    async fn start_release(&self, locks: Vec<GrantedLock>, call: RequestContext) {
         let (regions, txn) = (Arc::clone(&self.regions), self.txn);
         send(async move {
-            let messages =
-                locks.iter().map(|lock| release_in_region(&regions, txn, Some(lock.token), &lock.key, timeouts));
+            let messages = locks.iter().map(|lock| release_in_region(&regions, txn, Some(lock.token), &lock.key, call));
             join_all(messages).await;
         })
         .await;
@@ -329,7 +334,7 @@ impl TxnLocks {
         &self,
         part: &RegionLockSpec,
         how: LockWaitPolicy<'_>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<LockAttempt, AcquireLocksError> {
         let (decided, parallel) = match how {
             LockWaitPolicy::Wait => (Vec::new(), None),
@@ -354,12 +359,12 @@ impl TxnLocks {
             deferrable: part.deferrable && !self.is_urgent,
             last_agent: self.has_last_agent,
             returns_failed_txn: self.returns_failed_txn && matches!(how, LockWaitPolicy::Wait),
-            txn_timeout_ms: timeouts.step_ms,
+            txn_timeout_ms: call.timeouts.step_ms,
             ..LockRequest::default()
         });
         let within = |range: &KeyRange| part.lies_in(range);
         let region_call = RegionCall { anchor: part.key(), within, op: &op };
-        let response = self.regions.call(region_call, timeouts).await;
+        let response = self.regions.call(region_call, call).await;
         if matches!(&response, Ok(region_response::Result::Lock(lock)) if lock.conflict || lock.waited) {
             metrics::counter!("braid_proxy_lock_conflicts_total").increment(1);
         }
@@ -408,7 +413,7 @@ impl TxnLocks {
                 sleep_until(next).await;
                 next = Instant::now() + HOLD_INTERVAL;
                 let region_call = RegionCall { anchor: &primary, within: |_: &_| true, op: &op };
-                let answer = regions.call(region_call, Timeouts::within(plus_round_trips(HOLD_INTERVAL))).await;
+                let answer = regions.call(region_call, RequestContext::internal(plus_round_trips(HOLD_INTERVAL))).await;
                 tracing::trace!(?answer, "held a transaction's locks");
             }
         }));
@@ -422,12 +427,12 @@ impl Drop for TxnLocks {
         }
         if let Some(token) = self.in_doubt {
             let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
-            let timeouts = Timeouts::within(plus_round_trips(RELEASE_TIMEOUT));
-            tokio::spawn(async move { release_in_region(&regions, txn, Some(token), &primary, timeouts).await });
+            let call = RequestContext::internal(plus_round_trips(RELEASE_TIMEOUT));
+            tokio::spawn(async move { release_in_region(&regions, txn, Some(token), &primary, call).await });
         }
         if !self.requested_keys.is_empty() {
             let (regions, txn, asked) = (Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.requested_keys));
-            tokio::spawn(release(regions, txn, asked, Timeouts::within(plus_round_trips(RELEASE_TIMEOUT))));
+            tokio::spawn(release(regions, txn, asked, RequestContext::internal(plus_round_trips(RELEASE_TIMEOUT))));
         }
     }
 }
@@ -445,8 +450,8 @@ impl RegionLockSpec {
 }
 
 /// Releases what `txn` has locked, or is about to lock, in the regions of `keys`.
-async fn release(regions: Arc<RegionClient>, txn: TxnId, keys: Vec<Bytes>, timeouts: Timeouts) {
-    join_all(keys.iter().map(|key| release_in_region(&regions, txn, None, key, timeouts))).await;
+async fn release(regions: Arc<RegionClient>, txn: TxnId, keys: Vec<Bytes>, call: RequestContext) {
+    join_all(keys.iter().map(|key| release_in_region(&regions, txn, None, key, call))).await;
 }
 
 /// Releases what `txn` has locked in the region of `key`, or only one lock. If the region does not answer, the locks end by themselves.
@@ -455,11 +460,11 @@ async fn release_in_region(
     txn: TxnId,
     token: Option<LockToken>,
     key: &Bytes,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) {
     let op = region_request::Op::Release(ReleaseRequest { txn: Some(txn), token });
     let region_call = RegionCall { anchor: key, within: |_: &_| true, op: &op };
-    if let Err(why) = regions.call(region_call, timeouts).await {
+    if let Err(why) = regions.call(region_call, call).await {
         tracing::debug!(?why, "failed to release a transaction's locks in a region");
     }
 }
@@ -467,14 +472,14 @@ async fn release_in_region(
 /// Has the last agent abort `txn` unless it has committed, and then releases the locks at `keys`.
 async fn abort(regions: Arc<RegionClient>, txn: TxnId, primary: Bytes, keys: Vec<Bytes>) {
     let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), ..OutcomeRequest::default() });
-    let (region_call, timeouts) = (
+    let (region_call, call) = (
         RegionCall { anchor: &primary, within: |_: &_| true, op: &op },
-        Timeouts::within(plus_round_trips(RELEASE_TIMEOUT)),
+        RequestContext::internal(plus_round_trips(RELEASE_TIMEOUT)),
     );
-    let answer = regions.call(region_call, timeouts).await;
+    let answer = regions.call(region_call, call).await;
     if matches!(answer, Ok(region_response::Result::Outcome(answer)) if answer.outcome() == outcome_response::Outcome::Over)
     {
-        release(regions, txn, keys, timeouts).await;
+        release(regions, txn, keys, call).await;
     }
 }
 

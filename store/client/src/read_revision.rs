@@ -5,9 +5,10 @@ use braid_placement_client::{ClientError, RevisionClient, RevisionRequestError};
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::frozen_text;
 use tokio::sync::oneshot;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
+use crate::RequestContext;
 use crate::deadline::Timeouts;
 use crate::retry;
 use crate::trace::{self, RequestPhase};
@@ -65,22 +66,22 @@ pub fn request(
     }
 }
 
-/// Gets a bound, and repeats the request while `timeouts` allow.
+/// Gets a bound, and repeats the request while the time limits of `call` allow.
 ///
 /// # Errors
 /// If the sequencer does not answer in time, or has newer permissions than those that have authorised the request.
-pub async fn take(numbers: &RevisionClient, timeouts: Timeouts) -> Result<ReadBound, EtcdStatus> {
-    let timeouts = timeouts.for_next_step();
+pub async fn take(numbers: &RevisionClient, call: RequestContext) -> Result<ReadBound, EtcdStatus> {
+    let call = call.for_next_step();
     let _wait = trace::wait(RequestPhase::Number);
     let mut attempt = 0;
     loop {
-        match try_request(numbers, timeouts).await {
-            Some(_) if timeouts.is_auth_outdated(numbers.auth_version()) => return Err(OUTDATED_AUTH),
+        match try_request(numbers, call.timeouts.leader_deadline()).await {
+            Some(_) if call.is_auth_outdated(numbers.auth_version()) => return Err(OUTDATED_AUTH),
             Some(bound) => return Ok(bound),
-            None if timeouts.is_leader_overdue() => return Err(no_leader(timeouts)),
+            None if call.timeouts.is_leader_overdue() => return Err(no_leader(call.timeouts)),
             None => {
                 let pause = tokio::time::sleep(retry::pause(attempt + 2));
-                _ = timeout_at(timeouts.leader_deadline(), pause).await;
+                _ = timeout_at(call.timeouts.leader_deadline(), pause).await;
                 attempt += 1;
             }
         }
@@ -109,8 +110,8 @@ pub fn unconfirmed(why: &ClientError, timeouts: Timeouts) -> EtcdStatus {
     }
 }
 
-async fn try_request(numbers: &RevisionClient, timeouts: Timeouts) -> Option<ReadBound> {
-    match timeout_at(timeouts.leader_deadline(), request(numbers)).await {
+async fn try_request(numbers: &RevisionClient, deadline: Instant) -> Option<ReadBound> {
+    match timeout_at(deadline, request(numbers)).await {
         Ok(Ok(bound)) => Some(bound),
         Ok(Err(why)) => {
             tracing::debug!(%why, "no bound");

@@ -39,7 +39,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
 
-use crate::deadline::Timeouts;
+use crate::RequestContext;
 use crate::lost_region::lost;
 use crate::operation::{OperationRule, rule};
 use crate::read_revision::no_leader;
@@ -159,21 +159,21 @@ impl RegionClient {
     pub async fn call<C: Fn(&KeyRange) -> bool>(
         &self,
         region_call: RegionCall<'_, C>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<region_response::Result, CallError> {
-        let mut timeouts = timeouts.for_next_step();
+        let mut call = call.for_next_step();
         let mut attempts = CallAttempts::default();
         let OperationRule { kind, any_replica } = rule(region_call.op);
         loop {
             let route = match self.router.find_cached(region_call.anchor) {
                 Some(route) => route,
-                None => self.find(region_call.anchor, timeouts).await.map_err(CallError::Failed)?,
+                None => self.find(region_call.anchor, call).await.map_err(CallError::Failed)?,
             };
             if !(region_call.within)(&route.range) {
                 return Err(CallError::Spread);
             }
             let store = if !any_replica && route.leader().is_none() && route.health.has_outage() {
-                match Box::pin(self.await_probe(&route, &mut attempts, timeouts)).await? {
+                match Box::pin(self.await_probe(&route, &mut attempts, call)).await? {
                     Some(store) => store,
                     None => continue,
                 }
@@ -184,11 +184,11 @@ impl RegionClient {
             let hedged_request = HedgedRequest { key: region_call.anchor, op: region_call.op, kind };
             let pending_call = &mut attempts.pending_call;
             let was_pending = pending_call.is_some();
-            let is_resumed = self.is_still_reading(&route, store, region_call.op, pending_call.as_ref(), timeouts);
+            let is_resumed = self.is_still_reading(&route, store, region_call.op, pending_call.as_ref(), call);
             let outcome = match is_resumed {
                 // Boxed, because few requests get here.
                 true => Box::pin(self.resume(&route, store, region_call.anchor, pending_call)).await,
-                false => self.attempt(&route, store, hedged_request, pending_call, timeouts).await,
+                false => self.attempt(&route, store, hedged_request, pending_call, call).await,
             };
             let refusal = match outcome {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,
@@ -199,25 +199,25 @@ impl RegionClient {
                     return Ok(answer);
                 }
                 Err(silence) => {
-                    return Err(self.on_region_timeout(&route, store, begun, kind, timeouts).unwrap_or(silence));
+                    return Err(self.on_region_timeout(&route, store, begun, kind, call).unwrap_or(silence));
                 }
             };
             tracing::trace!(region = %route.region, %store, attempt = attempts.count, ?refusal, "refused");
-            timeouts = match refusal.reason {
-                _ if is_resumed => timeouts.renewed(),
-                Some(refusal::Reason::TimedOut(_)) => timeouts,
-                Some(refusal::Reason::Unknown(_)) if was_pending => timeouts,
-                _ => timeouts.after_reading(begun.elapsed()),
+            call.timeouts = match refusal.reason {
+                _ if is_resumed => call.timeouts.renewed(),
+                Some(refusal::Reason::TimedOut(_)) => call.timeouts,
+                Some(refusal::Reason::Unknown(_)) if was_pending => call.timeouts,
+                _ => call.timeouts.after_reading(begun.elapsed()),
             };
             if matches!(refusal.reason, Some(refusal::Reason::TimedOut(_))) {
                 self.spawn_leader_check(region_call.anchor, store);
             }
             if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == LARGE_DELETE_RUNNING) {
-                if timeouts.restarts {
+                if call.reports_large_deletes {
                     return Err(CallError::Failed(Status::unavailable(LARGE_DELETE_RUNNING)));
                 }
-                timeouts = timeouts.prolonged();
-                if any_replica && timeouts.left_ms() < retry::DELETE_RANGE_REPORT_MS {
+                call.timeouts = call.timeouts.prolonged();
+                if any_replica && call.timeouts.left_ms() < retry::DELETE_RANGE_REPORT_MS {
                     return Err(CallError::Failed(retry::delete_range_pending(route.region)));
                 }
             }
@@ -225,11 +225,11 @@ impl RegionClient {
             if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == WAITING_FOR_MEMORY)
                 && !matches!(region_call.op, region_request::Op::Decide(_))
             {
-                if timeouts.reports_shortage {
+                if call.reports_shortage {
                     return Ok(region_response::Result::Error(self.budget().shortage()));
                 }
                 // A timeout would hide the reason.
-                if Instant::now() + 2 * retry::pause(attempts.count) >= timeouts.deadline {
+                if Instant::now() + 2 * retry::pause(attempts.count) >= call.deadline() {
                     return Ok(region_response::Result::Error(self.budget().rejection()));
                 }
             }
@@ -241,7 +241,7 @@ impl RegionClient {
                     metrics::counter!("braid_proxy_retries_total", "reason" => reason).increment(1);
                     let retry = RetryPlan { store, update, refresh, pause, any_replica };
                     // Boxed, because few requests get here.
-                    Box::pin(self.back_off(retry, &route, region_call.anchor, &mut attempts, timeouts)).await?;
+                    Box::pin(self.back_off(retry, &route, region_call.anchor, &mut attempts, call)).await?;
                 }
             }
         }
@@ -254,7 +254,7 @@ impl RegionClient {
         route: &Arc<Route>,
         key: &[u8],
         attempts: &mut CallAttempts<'a>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<(), CallError> {
         let (any_replica, leaderless) = (retry.any_replica, retry.update.is_about_leader());
         if leaderless {
@@ -262,10 +262,10 @@ impl RegionClient {
         }
         // Before the route is examined, so that no answer to another request is missed.
         let changed = route.changed();
-        let pause = self.update_route(retry, route, key, attempts, timeouts).await;
+        let pause = self.update_route(retry, route, key, attempts, call).await;
         let check = |attempts: &CallAttempts<'_>| match leaderless {
-            true => attempts.check_leader_wait(route, any_replica, timeouts),
-            false if timeouts.is_over() => Err(CallError::Failed(error::TIMEOUT.into())),
+            true => attempts.check_leader_wait(route, any_replica, call),
+            false if call.timeouts.is_over() => Err(CallError::Failed(error::TIMEOUT.into())),
             false => Ok(()),
         };
         check(attempts)?;
@@ -275,7 +275,7 @@ impl RegionClient {
         if leaderless {
             attempts.stall(&self.stalled)?;
         }
-        let deadline = if leaderless { timeouts.leader_deadline() } else { timeouts.deadline };
+        let deadline = if leaderless { call.timeouts.leader_deadline() } else { call.deadline() };
         if timeout_at(deadline.min(Instant::now() + pause), changed).await.is_ok() {
             attempts.skipped_store = None;
         }
@@ -290,7 +290,7 @@ impl RegionClient {
         route: &Arc<Route>,
         key: &[u8],
         attempts: &mut CallAttempts<'_>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Duration {
         let RetryPlan { store, update, refresh, pause, any_replica } = retry;
         let leader = |attempts: &CallAttempts<'_>| {
@@ -321,7 +321,7 @@ impl RegionClient {
                 tokio::select! {
                     biased;
                     () = changed => {}
-                    _ = timeout_at(timeouts.deadline.min(Instant::now() + REFRESH_WAIT), refreshed) => {}
+                    _ = timeout_at(call.deadline().min(Instant::now() + REFRESH_WAIT), refreshed) => {}
                 }
                 // Placement may still name the store that has just rejected.
                 if attempts.skipped_store == Some(store) && !route.is_confirmed() {
@@ -344,7 +344,7 @@ impl RegionClient {
         &'a self,
         route: &Route,
         attempts: &mut CallAttempts<'a>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<Option<StoreId>, CallError> {
         let changed = route.changed();
         let mut probe = pin!(route.next_probe(attempts.skipped_store.take()));
@@ -355,14 +355,14 @@ impl RegionClient {
                 attempts.leaderless_since.get_or_insert(now);
                 attempts.stall(&self.stalled)?;
                 // A request that gives up on a lost region has to check for that in between.
-                let recheck = timeouts
+                let recheck = call
                     .lost_after
-                    .map_or(timeouts.deadline, |after| now + after.clamp(PROBE_INTERVAL, LOST_REGION_TRY_TIME));
+                    .map_or(call.deadline(), |after| now + after.clamp(PROBE_INTERVAL, LOST_REGION_TRY_TIME));
                 tokio::select! {
                     biased;
                     () = changed => return Ok(None),
-                    () = sleep_until(recheck.min(timeouts.leader_deadline())) => {
-                        return attempts.check_leader_wait(route, false, timeouts).map(|()| None);
+                    () = sleep_until(recheck.min(call.timeouts.leader_deadline())) => {
+                        return attempts.check_leader_wait(route, false, call).map(|()| None);
                     }
                     store = probe => store,
                 }
@@ -377,7 +377,7 @@ impl RegionClient {
         &self,
         span: &KeyRange,
         range: &RangeRequest,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Option<BoxFuture<RegionResponse>> {
         let route = self.router.find_cached(&span.start)?;
         let here = |peer: &Peer| Some((StoreId(peer.store_id), self.stores.local(StoreId(peer.store_id))?));
@@ -386,8 +386,8 @@ impl RegionClient {
         if !is_led_elsewhere || route.health.has_outage() || !route.range.contains_range(span) {
             return None;
         }
-        let timeout = Duration::from_millis(timeouts.left_ms().into());
-        service.follower_read(route.region, route.epoch, range, timeout, timeouts.auth_version)
+        let timeout = Duration::from_millis(call.timeouts.left_ms().into());
+        service.follower_read(route.region, route.epoch, range, timeout, call.auth_version())
     }
 
     /// Returns when the region of `route` answers: at once, unless it is in trouble. This is for callers that would delay others while they
@@ -395,13 +395,13 @@ impl RegionClient {
     ///
     /// # Errors
     /// If it is lost, or does not answer in time.
-    pub async fn ready(&self, route: &Route, timeouts: Timeouts) -> Result<(), Status> {
+    pub async fn ready(&self, route: &Route, call: RequestContext) -> Result<(), Status> {
         if !route.health.has_outage() {
             return Ok(());
         }
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
         let region_call = RegionCall { anchor: &route.range.start, within: |_: &_| true, op: &op };
-        match self.call(region_call, timeouts).await {
+        match self.call(region_call, call).await {
             Ok(_) | Err(CallError::Spread | CallError::TooLarge) => Ok(()),
             Err(CallError::Failed(why)) => Err(why),
         }
@@ -415,7 +415,7 @@ impl RegionClient {
         store: StoreId,
         begun: Instant,
         kind: RetryClass,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Option<CallError> {
         let now = Instant::now();
         let silent = now - begun;
@@ -427,8 +427,7 @@ impl RegionClient {
             self.router.led_by(store).iter().for_each(|route| route.health.record_failure(now));
         }
         route.health.record_failure(now);
-        let lasts =
-            route.health.outage_duration(now).filter(|_| timeouts.lost_after.is_some() && kind == RetryClass::Read);
+        let lasts = route.health.outage_duration(now).filter(|_| call.lost_after.is_some() && kind == RetryClass::Read);
         lasts.map(|lasts| CallError::Failed(lost(route, lasts.max(silent))))
     }
 
@@ -439,19 +438,19 @@ impl RegionClient {
     pub async fn split_by_region(
         &self,
         range: &KeyRange,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<Vec<(Arc<Route>, KeyRange)>, Status> {
-        let timeouts = timeouts.for_next_step();
-        self.retry_route_lookup(timeouts, || self.router.split_by_region(range, timeouts.leader_deadline())).await
+        let call = call.for_next_step();
+        self.retry_route_lookup(call, || self.router.split_by_region(range, call.timeouts.leader_deadline())).await
     }
 
     /// The region of `key`, an internal key.
     ///
     /// # Errors
     /// If it is unknown, and placement does not answer in time.
-    pub async fn find(&self, key: &[u8], timeouts: Timeouts) -> Result<Arc<Route>, Status> {
-        let timeouts = timeouts.for_next_step();
-        self.retry_route_lookup(timeouts, || self.router.find(key, timeouts.leader_deadline())).await
+    pub async fn find(&self, key: &[u8], call: RequestContext) -> Result<Arc<Route>, Status> {
+        let call = call.for_next_step();
+        self.retry_route_lookup(call, || self.router.find(key, call.timeouts.leader_deadline())).await
     }
 
     /// Stores in other processes that have answered nothing for at least `silence_min`, although they were asked.
@@ -542,7 +541,7 @@ impl RegionClient {
         store: StoreId,
         refusal: Option<Refusal>,
         attempt: u32,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) {
         // A former leader whose log hangs, or whose data is damaged, stays busy for ever and names no successor.
         if attempt >= BUSY_ATTEMPTS_MAX && matches!(refusal, Some(Refusal { reason: Some(refusal::Reason::Busy(_)) })) {
@@ -551,7 +550,7 @@ impl RegionClient {
         let lost = Refusal { reason: Some(refusal::Reason::NotLeader(NotLeader { leader: None })) };
         let step = retry::decide(RetryClass::Read, refusal.unwrap_or(lost), attempt);
         let RetryDecision::Again { mut update, refresh, pause, .. } = step else { return };
-        let Ok(route) = self.find(key, timeouts).await else { return };
+        let Ok(route) = self.find(key, call).await else { return };
         // The order was routed earlier. If a request has learned these regions since, that does not mean that the store lags.
         let is_known = |region: &Region| (region.region_id(), region.region_epoch()) == (route.region, route.epoch);
         if let RouteUpdate::Regions(regions) = &mut update
@@ -563,14 +562,14 @@ impl RegionClient {
         let refresh = refresh || (self.address(store).is_none() && !self.stores.is_local(store));
         let retry = RetryPlan { store, update, refresh, pause, any_replica: false };
         let (changed, mut attempts) = (route.changed(), CallAttempts { count: attempt, ..CallAttempts::default() });
-        let pause = self.update_route(retry, &route, key, &mut attempts, timeouts).await;
+        let pause = self.update_route(retry, &route, key, &mut attempts, call).await;
         if !pause.is_zero() {
-            _ = timeout_at(timeouts.deadline.min(Instant::now() + pause), changed).await;
+            _ = timeout_at(call.deadline().min(Instant::now() + pause), changed).await;
         }
     }
 
     /// Asks for routes until they are known or the time is up.
-    async fn retry_route_lookup<T, F>(&self, timeouts: Timeouts, hedged_request: impl Fn() -> F) -> Result<T, Status>
+    async fn retry_route_lookup<T, F>(&self, call: RequestContext, hedged_request: impl Fn() -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, RouteError>>,
     {
@@ -578,13 +577,13 @@ impl RegionClient {
         loop {
             match hedged_request().await {
                 Ok(routes) => return Ok(routes),
-                Err(why) if timeouts.is_leader_overdue() => {
+                Err(why) if call.timeouts.is_leader_overdue() => {
                     tracing::debug!(%why, "no route");
-                    return Err(no_leader(timeouts).into());
+                    return Err(no_leader(call.timeouts).into());
                 }
                 Err(why) => {
                     tracing::debug!(%why, "no route yet");
-                    let until = timeouts.leader_deadline().min(Instant::now() + retry::pause(attempt));
+                    let until = call.timeouts.leader_deadline().min(Instant::now() + retry::pause(attempt));
                     trace::sleep_until(RequestPhase::Retry, until).await;
                     attempt += 1;
                 }
@@ -612,15 +611,15 @@ impl RegionClient {
         route: &Route,
         store: StoreId,
         op: &region_request::Op,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Option<PendingStoreResponse> {
         let request = RegionRequest {
             region_id: route.region.0,
             epoch: Some(route.epoch),
-            timeout_ms: timeouts.left_ms(),
+            timeout_ms: call.timeouts.left_ms(),
             op: Some(op.clone()),
-            holds_locks: timeouts.holds_locks,
-            auth_version: timeouts.auth_version,
+            holds_locks: call.holds_locks,
+            auth_version: call.auth_version(),
         };
         self.stores.call(store, request)
     }
@@ -634,11 +633,11 @@ impl RegionClient {
         route: &Route,
         store: StoreId,
         op: &region_request::Op,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<region_response::Result, CallError> {
         let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
-        match self.send(route, store, op, timeouts) {
-            Some(answering) => result_of(answering.wait_until(timeouts.deadline).await),
+        match self.send(route, store, op, call) {
+            Some(answering) => result_of(answering.wait_until(call.deadline()).await),
             None => Ok(unknown_store()),
         }
     }
@@ -652,9 +651,9 @@ impl RegionClient {
         store: StoreId,
         region: &Region,
         op: &region_request::Op,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<region_response::Result, CallError> {
-        self.call_replica(&Route::new(region.clone(), StoreId::INVALID), store, op, timeouts).await
+        self.call_replica(&Route::new(region.clone(), StoreId::INVALID), store, op, call).await
     }
 
     fn apply_route_update(
@@ -738,27 +737,27 @@ impl<'a> CallAttempts<'a> {
     }
 
     /// Fails if the request may not wait for a leader any longer. If any replica may answer, only the time of this request counts.
-    fn check_leader_wait(&self, route: &Route, any_replica: bool, timeouts: Timeouts) -> Result<(), CallError> {
+    fn check_leader_wait(&self, route: &Route, any_replica: bool, call: RequestContext) -> Result<(), CallError> {
         let now = Instant::now();
         let lasts = if any_replica {
             self.leaderless_since.map(|since| now - since)
         } else {
             route.health.outage_duration(now)
         };
-        match lasts.filter(|lasts| self.gives_up(*lasts, timeouts)) {
+        match lasts.filter(|lasts| self.gives_up(*lasts, call)) {
             Some(lasts) => Err(CallError::Failed(lost(route, lasts))),
-            None if timeouts.is_leader_overdue() => Err(CallError::Failed(no_leader(timeouts).into())),
+            None if call.timeouts.is_leader_overdue() => Err(CallError::Failed(no_leader(call.timeouts).into())),
             None => Ok(()),
         }
     }
 
     /// Whether the request stops waiting for a region that has been in trouble for `lasts`. It tries for a moment itself first, because
     /// what other requests have seen may be over.
-    fn gives_up(&self, lasts: Duration, timeouts: Timeouts) -> bool {
-        let Some(after) = timeouts.lost_after else { return false };
+    fn gives_up(&self, lasts: Duration, call: RequestContext) -> bool {
+        let Some(after) = call.lost_after else { return false };
         let tried = self.leaderless_since.map_or(Duration::ZERO, |since| since.elapsed());
         (lasts >= after && tried >= after.min(LOST_REGION_TRY_TIME))
-            || (lasts >= UNRESPONSIVE_AFTER && timeouts.is_over())
+            || (lasts >= UNRESPONSIVE_AFTER && call.timeouts.is_over())
     }
 
     /// Moves on to the next replica. After each round, the skipped store may be asked again.

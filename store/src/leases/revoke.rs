@@ -40,7 +40,8 @@ use braid_proto::pb::{
 };
 use braid_proto::service::BoxFuture;
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::{Timeouts, lost_after};
+use braid_store_client::RequestContext;
+use braid_store_client::deadline::lost_after;
 use braid_store_client::locks::{AcquireLocksError, DecideError, GrantedLock, LockHints, RegionLockSpec, TxnLocks};
 use braid_store_client::lost_region;
 use braid_store_client::regions::{CallError, RegionCall};
@@ -110,7 +111,7 @@ struct Revocation<'a> {
     ranges: &'a [KeyRange],
     is_revoking: IsRevoking<'a>,
     /// The timeouts from when the revocation had just `begun`. See [`Self::timeouts`].
-    timeouts: Timeouts,
+    call: RequestContext,
     begun: Instant,
     /// When the revocation last made progress.
     progressed: Mutex<Instant>,
@@ -139,7 +140,7 @@ struct CloseResponses {
 
 /// Deletes all keys of `lease` at one revision. The keys are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
 /// revision at which no key is left: the one at which the keys were deleted, if that is known, or 0 if there are no ranges and no region
-/// was asked. `hints` is what this store has heard so far, `large` has the store's [`LARGE_MAX`] turns, and `timeouts` apply to each step.
+/// was asked. `hints` is what this store has heard so far, `large` has the store's [`LARGE_MAX`] turns, and `call` apply to each step.
 pub async fn delete_lease_keys(
     cluster: &Arc<RegionClient>,
     hints: &LockHints,
@@ -147,20 +148,11 @@ pub async fn delete_lease_keys(
     lease: i64,
     ranges: &[KeyRange],
     is_revoking: IsRevoking<'_>,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<i64, RevokeIncomplete> {
     let begun = Instant::now();
-    let revocation = Revocation {
-        cluster,
-        hints,
-        large,
-        lease,
-        ranges,
-        is_revoking,
-        timeouts,
-        begun,
-        progressed: Mutex::new(begun),
-    };
+    let revocation =
+        Revocation { cluster, hints, large, lease, ranges, is_revoking, call, begun, progressed: Mutex::new(begun) };
     let not_done = |attempts, why| RevokeIncomplete { lease, attempts, why };
     let (mut attempts, mut wide, mut long_lists) = (0, false, Vec::new());
     loop {
@@ -188,7 +180,7 @@ pub async fn delete_lease_keys(
         let has_learned = wide != was_wide || !long_lists.is_empty();
         // A wipe may take hours, and other leases need this one's turn.
         let is_behind_wipe = why.message() == LARGE_DELETE_RUNNING && begun.elapsed() >= TURN_MAX;
-        if ((timeouts.is_over() || is_behind_wipe) && !has_learned) || lost_region::is_lost_region(&why) {
+        if ((call.timeouts.is_over() || is_behind_wipe) && !has_learned) || lost_region::is_lost_region(&why) {
             return Err(not_done(attempts, why));
         }
         sleep(pause).await;
@@ -202,8 +194,8 @@ impl Revocation<'_> {
     }
 
     /// The timeouts for the next step.
-    fn timeouts(&self) -> Timeouts {
-        Timeouts { deadline: self.timeouts.deadline + (*self.progressed.lock() - self.begun), ..self.timeouts }
+    fn call(&self) -> RequestContext {
+        self.call.with_deadline(self.call.deadline() + (*self.progressed.lock() - self.begun))
     }
 
     /// Makes one attempt to delete the keys. With `wide`, no keys are listed. An attempt that only fails to get its locks leaves its
@@ -244,26 +236,27 @@ impl Revocation<'_> {
         if parts.is_empty() {
             return Ok(closed.iter().map(|closed| closed.keys.revision).max().unwrap_or_default());
         }
-        let (locks, taken) = TxnLocks::take(self.cluster, self.hints, &parts, self.timeouts().restarting()).await?;
+        let (locks, taken) =
+            TxnLocks::take(self.cluster, self.hints, &parts, self.call().reporting_large_deletes()).await?;
         self.note_progress();
         let shares = match shares(self.lease, &parts, &taken) {
             Ok(shares) => shares,
             Err(why) => {
-                locks.release(self.timeouts()).await;
+                locks.release(self.call()).await;
                 return Err(RevokeAttemptError::Fatal(why));
             }
         };
         let mut read = taken.iter().flat_map(|lock| &lock.data).flat_map(|data| &data.kvs);
         if !read.any(|kv| kv.lease == self.lease) && !self.has_keys_within(&parts).await {
-            locks.release(self.timeouts()).await;
+            locks.release(self.call()).await;
             return Err(RevokeAttemptError::Retry("nothing_left", error::TIMEOUT.into()));
         }
         // A leader that was replaced may not know it yet. If the next one has ended the lease, these keys may belong to a new one.
-        if timeout_at(self.closing_timeouts().deadline, (self.is_revoking)()).await != Ok(true) {
-            locks.release(self.timeouts()).await;
+        if timeout_at(self.closing_call().deadline(), (self.is_revoking)()).await != Ok(true) {
+            locks.release(self.call()).await;
             return Err(RevokeAttemptError::Retry("not_confirmed", error::TIMEOUT.into()));
         }
-        Ok(locks.decide(shares, self.timeouts()).await?)
+        Ok(locks.decide(shares, self.call()).await?)
     }
 
     /// Whether a locked range still has a key of the lease between its ends. The range's region lists the keys again, now that no other
@@ -272,7 +265,7 @@ impl Revocation<'_> {
         for part in parts.iter().filter(|part| part.reads[0].count_only) {
             let range = KeyRange { start: part.ranges[0].start.clone(), end: part.ranges[0].end.clone() };
             let piece = RegionRanges { region: part.region, ranges: vec![range.clone()] };
-            let listed = self.page(&piece, ListedKeys::default(), self.closing_timeouts().under_locks()).await;
+            let listed = self.page(&piece, ListedKeys::default(), self.closing_call().under_locks()).await;
             if listed.is_ok_and(|keys| keys.count > 0 && range.contains(&keys.first)) {
                 return true;
             }
@@ -281,16 +274,16 @@ impl Revocation<'_> {
     }
 
     /// The timeouts for one page of keys. A region that has not sent its next page by then counts as lost.
-    fn closing_timeouts(&self) -> Timeouts {
-        let timeouts = self.timeouts();
-        Timeouts { deadline: timeouts.deadline.min(*self.progressed.lock() + lost_after()), ..timeouts }
+    fn closing_call(&self) -> RequestContext {
+        let call = self.call();
+        call.with_deadline(call.deadline().min(*self.progressed.lock() + lost_after()))
     }
 
     /// Lets every region close the lease, and collects their answers. What was `listed` before is not listed again.
     async fn close(&self, listed: &[ClosedRegion]) -> Result<CloseResponses, RevokeAttemptError> {
         let mut pieces = Vec::new();
         for range in self.ranges {
-            let found = self.cluster.split_by_region(range, self.timeouts()).await;
+            let found = self.cluster.split_by_region(range, self.call()).await;
             pieces.extend(found.map_err(|why| RevokeAttemptError::Retry("no_route", why))?);
         }
         self.note_progress();
@@ -319,9 +312,8 @@ impl Revocation<'_> {
         let mut keys = before.map(|closed| closed.keys.clone()).unwrap_or_default();
         loop {
             let AttachedKeysResponse { count, first, last, keys: earlier, .. } = keys;
-            keys = self
-                .page(&piece, ListedKeys { count, first, last, skipped: Vec::new() }, self.closing_timeouts())
-                .await?;
+            keys =
+                self.page(&piece, ListedKeys { count, first, last, skipped: Vec::new() }, self.closing_call()).await?;
             keys.keys.splice(..0, earlier);
             if keys.count > LISTED_KEYS_MAX as i64 || keys.keys.iter().map(Bytes::len).sum::<usize>() > LISTED_BYTES_MAX
             {
@@ -337,7 +329,7 @@ impl Revocation<'_> {
         &self,
         piece: &RegionRanges,
         after: ListedKeys,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<AttachedKeysResponse, RevokeAttemptError> {
         let op = region_request::Op::AttachedKeys(AttachedKeysRequest {
             lease: self.lease,
@@ -351,9 +343,9 @@ impl Revocation<'_> {
             let bound = |key: &Bytes| strip_user(key).unwrap_or(Bytes::from_static(&[0]));
             let (key, range_end) = (bound(anchor), bound(&piece.ranges[0].end));
             let op = region_request::Op::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false });
-            _ = Box::pin(self.cluster.call(RegionCall { anchor, within, op: &op }, timeouts)).await;
+            _ = Box::pin(self.cluster.call(RegionCall { anchor, within, op: &op }, call)).await;
         });
-        match self.cluster.call(region_call, timeouts).await {
+        match self.cluster.call(region_call, call).await {
             Ok(region_response::Result::AttachedKeys(keys)) if keys.count <= 0 || bounded(&keys) => {
                 self.note_progress();
                 Ok(keys)
@@ -362,7 +354,7 @@ impl Revocation<'_> {
             Err(CallError::Spread | CallError::TooLarge) => {
                 Err(RevokeAttemptError::Retry("split", error::TIMEOUT.into()))
             }
-            Err(CallError::Failed(why)) if lost_region::is_lost_region(&why) || timeouts.is_over() => {
+            Err(CallError::Failed(why)) if lost_region::is_lost_region(&why) || call.timeouts.is_over() => {
                 Err(RevokeAttemptError::Lost(why))
             }
             Err(CallError::Failed(why)) => Err(RevokeAttemptError::Retry("unanswered", why)),

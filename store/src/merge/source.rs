@@ -10,7 +10,7 @@ use braid_proto::id::{StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{AbsorbRequest, AbsorbResponse, FrozenRequest, Region, region_request, region_response};
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::regions::RegionCall;
 use braid_store_client::retry;
 use braid_store_core::pipeline::timed_out;
@@ -44,8 +44,12 @@ pub async fn is_ready(regions: &RegionRegistry, target: &Region) -> Result<(), B
     let Some(leader) = peer.handle().leader() else { return unanswered("has no leader") };
     let op = region_request::Op::Frozen(FrozenRequest {});
     let cluster = &peer.context().cluster;
-    let asked =
-        cluster.call_store(StoreId(leader.store_id), target, &op, Timeouts::within(plus_round_trips(READY_TIMEOUT)));
+    let asked = cluster.call_store(
+        StoreId(leader.store_id),
+        target,
+        &op,
+        RequestContext::internal(plus_round_trips(READY_TIMEOUT)),
+    );
     match asked.await {
         Ok(region_response::Result::Frozen(response)) if response.held.is_empty() => Ok(()),
         Ok(region_response::Result::Frozen(response)) => Err((response.held, response.lasts).into()),
@@ -104,9 +108,9 @@ async fn step(
     region: Region,
     local: Option<Region>,
 ) {
-    let timeouts = Timeouts::within(ABSORB_TIMEOUT);
+    let call = RequestContext::internal(ABSORB_TIMEOUT);
     let (id, into) = (region.region_id(), frozen.target);
-    match target_key(cluster, &region, &frozen, local.as_ref(), timeouts).await {
+    match target_key(cluster, &region, &frozen, local.as_ref(), call).await {
         Some(anchor) => {
             let op = region_request::Op::Absorb(AbsorbRequest {
                 source: Some(region),
@@ -114,7 +118,7 @@ async fn step(
                 epoch: Some(frozen.epoch),
             });
             let region_call = RegionCall { anchor: &anchor, within: |_: &_| true, op: &op };
-            match cluster.call(region_call, timeouts).await {
+            match cluster.call(region_call, call).await {
                 Ok(region_response::Result::Absorb(AbsorbResponse { absorbed: true })) => {
                     if let Some(peer) = source.upgrade()
                         && timeout(DESTROY_TIMEOUT, peer.destroyed()).await.is_err()
@@ -160,7 +164,7 @@ async fn target_key(
     source: &Region,
     frozen: &Frozen,
     local: Option<&Region>,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Option<Bytes> {
     if let Some(target) = local {
         // If the target was just split off, this process may not know it yet.
@@ -168,13 +172,13 @@ async fn target_key(
         return Some(target.start.clone());
     }
     // This store has no replica of the target any more, or not yet. The target is one of the neighbours.
-    if !source.end.is_empty() && cluster.find(&source.end, timeouts).await.is_ok_and(|r| r.region == frozen.target) {
+    if !source.end.is_empty() && cluster.find(&source.end, call).await.is_ok_and(|r| r.region == frozen.target) {
         return Some(source.end.clone());
     }
     if source.start.is_empty() {
         return None;
     }
     let before = KeyRange { start: Bytes::new(), end: source.start.clone() };
-    let (route, piece) = cluster.split_by_region(&before, timeouts).await.ok()?.pop()?;
+    let (route, piece) = cluster.split_by_region(&before, call).await.ok()?.pop()?;
     (route.region == frozen.target).then_some(piece.start)
 }

@@ -10,7 +10,7 @@ use braid_proto::pb::{
     AbsorbRequest, AbsorbResponse, FrozenRequest, Region, RegionEpoch, RegionResponse, refusal as refused,
     region_request, region_response,
 };
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::retry;
 use braid_store_core::pipeline::{BarrierCondition, busy, unknown};
 use futures::future::join_all;
@@ -128,9 +128,9 @@ async fn frozen_on(target: &RegionPeer, source: &Region, store: StoreId, wanted:
         if left.is_zero() {
             return false;
         }
-        let timeouts = Timeouts::within(left.min(plus_round_trips(FROZEN_TIMEOUT)));
+        let call = RequestContext::internal(left.min(plus_round_trips(FROZEN_TIMEOUT)));
         let cluster = &target.context().cluster;
-        match cluster.call_store(store, source, &op, timeouts).await {
+        match cluster.call_store(store, source, &op, call).await {
             Ok(region_response::Result::Frozen(response)) if response.frozen => {
                 return (RegionId(response.target_id), response.epoch) == (wanted.0, Some(wanted.1));
             }

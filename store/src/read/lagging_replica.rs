@@ -17,7 +17,8 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ReadRequest, RegionResponse, region_request};
 use braid_proto::range::{Fetch, fetch};
-use braid_store_client::deadline::{Timeouts, in_time_for, request_timeout};
+use braid_store_client::RequestContext;
+use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::regions::RegionCall;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_store_core::pipeline::timed_out;
@@ -46,7 +47,7 @@ pub async fn fall_back_to_leader(
     let _wait = trace::wait(RequestPhase::Replicas);
     // A longer time is for reading, not for waiting.
     let waits = waits.min(request_timeout());
-    let timeouts = Timeouts::within(in_time_for(waits));
+    let call = RequestContext::internal(in_time_for(waits));
     // The rest of the time is for the read itself.
     let is_behind =
         || async { frontier::wait_until_covered(region, floor, waits / 2).await == FrontierCoverage::Behind };
@@ -61,10 +62,10 @@ pub async fn fall_back_to_leader(
             if let Err(rejected) = region.admit(asked) {
                 return Some(*rejected);
             }
-            if timeouts.is_over() {
+            if call.timeouts.is_over() {
                 return Some(refusal(timed_out("neither this replica nor its leader has the revision yet")));
             }
-            sleep(CHECK_BACKOFF.after(checks).min(timeouts.deadline - Instant::now())).await;
+            sleep(CHECK_BACKOFF.after(checks).min(call.deadline() - Instant::now())).await;
             checks += 1;
         }
         None
@@ -72,7 +73,7 @@ pub async fn fall_back_to_leader(
     tokio::select! {
         biased;
         rejected = without_leader => rejected,
-        Some(response) = read_at_leader(region, range, floor, &asked.keys[0], timeouts) => {
+        Some(response) = read_at_leader(region, range, floor, &asked.keys[0], call) => {
             (response != etcd_error(error::FUTURE_REVISION)).then_some(response)
         }
     }
@@ -84,7 +85,7 @@ async fn read_at_leader(
     range: &RangeRequest,
     floor: i64,
     span: &KeyRange,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Option<RegionResponse> {
     let range = RangeRequest { serializable: false, ..range.clone() };
     let op = region_request::Op::Read(ReadRequest {
@@ -100,7 +101,7 @@ async fn read_at_leader(
         // Placement may be the party that is lost.
         cluster.router.learn(vec![(*region.handle().region()).clone()]);
     }
-    let response = cluster.call(region_call, timeouts).await.ok()?;
+    let response = cluster.call(region_call, call).await.ok()?;
     Some(RegionResponse { result: Some(response), phases: None })
 }
 
@@ -137,7 +138,11 @@ mod tests {
         store.context.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&store.regions))));
         let region = store.regions.get(RegionId(1)).expect("created");
         let (range, span) = (RangeRequest { key: "k".into(), ..RangeRequest::default() }, KeyRange::user(b"k", b""));
-        assert!(read_at_leader(&region, &range, 1, &span, Timeouts::within(Duration::from_secs(60))).await.is_some());
+        assert!(
+            read_at_leader(&region, &range, 1, &span, RequestContext::internal(Duration::from_secs(60)))
+                .await
+                .is_some()
+        );
         store.context.cluster.remove_local(StoreId(1));
         store.close().await;
     }

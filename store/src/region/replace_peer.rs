@@ -28,7 +28,7 @@ use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, ChangeVoters, EpochMismatch, LeaderCause, Peer, Refusal, Region, refusal,
 };
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::route_table::Route;
 use braid_store_core::pipeline::busy;
 use braid_world::backoff::Backoff;
@@ -207,15 +207,15 @@ async fn remove(cluster: &RegionClient, unfit: &UnusablePeer) -> bool {
     let _turn = TURNS.acquire().await;
     let (region, peer) = (unfit.region(), unfit.peer);
     for attempt in 0..ATTEMPTS_MAX {
-        let timeouts = Timeouts::within(CHANGE_TIMEOUT);
-        let route = match route_of(cluster, &unfit.known, timeouts).await {
+        let call = RequestContext::internal(CHANGE_TIMEOUT);
+        let route = match route_of(cluster, &unfit.known, call).await {
             Ok(route) => route,
             Err(why) => {
                 tracing::debug!(%region, %peer, why, "cannot find the replica's region");
                 return false;
             }
         };
-        match step(cluster, unfit, &route, attempt, timeouts).await {
+        match step(cluster, unfit, &route, attempt, call).await {
             Ok(true) => {
                 tracing::info!(%region, %peer, "the region has removed this store's peer");
                 return true;
@@ -233,7 +233,7 @@ async fn step(
     unfit: &UnusablePeer,
     route: &Route,
     attempt: u32,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<bool, String> {
     if route.epoch.conf_ver < unfit.known.region_epoch().conf_ver {
         // The route may be older than the peer.
@@ -246,7 +246,7 @@ async fn step(
         Ok(None) => return Ok(true),
         Err(why) => {
             // The route may be outdated.
-            cluster.on_region_error(&route.range.start, leader, None, attempt, timeouts).await;
+            cluster.on_region_error(&route.range.start, leader, None, attempt, call).await;
             return Err(why);
         }
     };
@@ -264,18 +264,18 @@ async fn step(
         Ok(ChangePeersResponse { failed, .. }) => (Some(busy(&failed)), Err(failed)),
         Err(why) => (None, Err(format!("{leader}: {why}"))),
     };
-    cluster.on_region_error(&route.range.start, leader, refusal, attempt, timeouts).await;
+    cluster.on_region_error(&route.range.start, leader, refusal, attempt, call).await;
     ended
 }
 
 /// The route of the region that was once `known`. After a merge and a split it may have none of its former keys.
-async fn route_of(cluster: &RegionClient, known: &Region, timeouts: Timeouts) -> Result<Arc<Route>, String> {
-    let find = async |key: &[u8]| cluster.find(key, timeouts).await.map_err(|status| status.message().to_owned());
+async fn route_of(cluster: &RegionClient, known: &Region, call: RequestContext) -> Result<Arc<Route>, String> {
+    let find = async |key: &[u8]| cluster.find(key, call).await.map_err(|status| status.message().to_owned());
     let route = find(&known.start).await?;
     if route.region == known.region_id() {
         return Ok(route);
     }
-    let moved = cluster.router.locate(known.region_id(), timeouts.deadline).await.map_err(|why| why.to_string())?;
+    let moved = cluster.router.locate(known.region_id(), call.deadline()).await.map_err(|why| why.to_string())?;
     let route = match moved {
         Some(moved) => find(&moved.start).await?,
         None => route,

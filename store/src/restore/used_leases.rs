@@ -6,7 +6,7 @@ use std::time::Duration;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse, UsedLeasesRequest, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_core::view::Damaged;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -32,8 +32,8 @@ pub async fn serve(
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> RegionResponse {
-    let (keys, timeouts) = (KeyRange { start, end }, Timeouts::within(timeout));
-    let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, permits: &PAGES };
+    let (keys, call) = (KeyRange { start, end }, RequestContext::internal(timeout));
+    let params = ReadParams { keys, epoch, revision, deadline: call.deadline(), catch_up: call, permits: &PAGES };
     let registry = Arc::clone(&regions);
     let page = replica_scan::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
         let peers = registry.all();

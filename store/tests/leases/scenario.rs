@@ -10,7 +10,7 @@ use braid_proto::pb::{
     GrantLeaseRequest, KeepLeaseRequest, LeaseStateRequest, ReadRequest, RevokeLeaseRequest, region_request,
     region_response,
 };
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::regions::RegionCall;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
@@ -175,17 +175,17 @@ async fn is_there(world: &ClusterHandle, id: i64) -> bool {
 
 /// Repeats the revocation until the lease is gone.
 async fn revoke(world: Arc<ClusterHandle>, id: i64) {
-    let (anchor, timeouts) = (lease_key(id), Timeouts::within(WAIT_TIMEOUT));
+    let (anchor, call) = (lease_key(id), RequestContext::internal(WAIT_TIMEOUT));
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
     loop {
-        match world.client.call(RegionCall { anchor: &anchor, within: |_: &_| true, op: &op }, timeouts).await {
+        match world.client.call(RegionCall { anchor: &anchor, within: |_: &_| true, op: &op }, call).await {
             Ok(region_response::Result::RevokeLease(_)) => return,
             // An earlier attempt was successful, but its answer was lost.
             Ok(region_response::Result::Error(error)) => {
                 return assert_eq!(error.message, "etcdserver: requested lease not found");
             }
             // The outcome is unknown.
-            Err(_) if !timeouts.is_over() => {}
+            Err(_) if !call.timeouts.is_over() => {}
             other => panic!("{other:?}"),
         }
     }

@@ -11,7 +11,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, LockRange, LockRead, ReadRequest, TxnShare, region_request, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::locks::{AcquireLocksError, DecideError, GrantedLock, LockHints, RegionLockSpec, TxnLocks};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -225,10 +225,10 @@ async fn get_at(world: &ClusterHandle, key: &str, read_at: i64) -> Option<KeyVal
 
 /// Raises both counters in one transaction, wherever they are. `None`: another transaction was in the way, or the outcome is unknown.
 async fn raise(world: &ClusterHandle, hints: &LockHints, log: &Mutex<Log>) -> Option<(i64, String)> {
-    let timeouts = Timeouts::within(WRITE_TIMEOUT);
+    let call = RequestContext::internal(WRITE_TIMEOUT);
     let mut parts: Vec<RegionLockSpec> = Vec::new();
     for key in COUNTERS.map(|key| user_key(key.as_bytes())) {
-        let region: RegionId = world.client.find(&key, timeouts).await.ok()?.region;
+        let region: RegionId = world.client.find(&key, call).await.ok()?.region;
         let KeyRange { start, end } = KeyRange::single(key);
         let read = LockRead { start: start.clone(), end: end.clone(), count_only: false, ..LockRead::default() };
         let lock = LockRange { start, end, exclusive: true };
@@ -252,7 +252,7 @@ async fn raise(world: &ClusterHandle, hints: &LockHints, log: &Mutex<Log>) -> Op
             }
         }
     }
-    let (locks, taken) = match TxnLocks::take(&world.client, hints, &parts, timeouts).await {
+    let (locks, taken) = match TxnLocks::take(&world.client, hints, &parts, call).await {
         Ok(taken) => taken,
         Err(AcquireLocksError::Again(_)) => {
             sleep(POLL_INTERVAL).await;
@@ -270,7 +270,7 @@ async fn raise(world: &ClusterHandle, hints: &LockHints, log: &Mutex<Log>) -> Op
         log.lock().tried.insert((key.to_owned(), value.clone()));
     }
     let shares = shares(&taken, &value);
-    match locks.decide(shares, timeouts).await {
+    match locks.decide(shares, call).await {
         Ok(revision) => Some((world.sequencer.uses(revision), value)),
         Err(DecideError::Over | DecideError::Unknown(_)) => None,
         Err(other) => panic!("{other:?}"),

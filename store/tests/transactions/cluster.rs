@@ -16,7 +16,7 @@ use braid_proto::pb::{
 use braid_proto::service::{InProcessSequencer, RegionService};
 use braid_store::{RegionStoreService, Store};
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::regions::RegionCall;
 use braid_store_client::route_table::Route;
 use braid_store_core::pipeline::FINISHED_WAIT_MS;
@@ -296,7 +296,7 @@ impl ClusterHandle {
         loop {
             let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..Default::default() });
             self.ask(anchor, op, DEADLINE).await;
-            let route = self.client.find(anchor, Timeouts::within(DEADLINE)).await.expect("a route");
+            let route = self.client.find(anchor, RequestContext::internal(DEADLINE)).await.expect("a route");
             // Another caller may have found out meanwhile that it no longer leads.
             if let Some(leader) = route.leader() {
                 return (route, leader.0);
@@ -307,13 +307,13 @@ impl ClusterHandle {
     /// Asks the region of an internal key until it answers. The request must be one that can be repeated.
     pub async fn ask(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
         let region_call = RegionCall { anchor, within: |_: &_| true, op: &op };
-        let asked = self.client.call(region_call, Timeouts::within(timeout)).await;
+        let asked = self.client.call(region_call, RequestContext::internal(timeout)).await;
         asked.unwrap_or_else(|why| panic!("no answer about {anchor:?} in {timeout:?}: {why:?}"))
     }
 
     /// Sends a request to the store that probably leads the region of an internal key. Refusals are returned.
     pub async fn send(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
-        let route = self.client.find(anchor, Timeouts::within(timeout)).await.expect("a route");
+        let route = self.client.find(anchor, RequestContext::internal(timeout)).await.expect("a route");
         self.send_to(route.leader().map_or(1, |store| store.0), anchor, op, timeout).await
     }
 
@@ -325,7 +325,7 @@ impl ClusterHandle {
         op: region_request::Op,
         timeout: Duration,
     ) -> region_response::Result {
-        let route = self.client.find(anchor, Timeouts::within(timeout)).await.expect("a route");
+        let route = self.client.find(anchor, RequestContext::internal(timeout)).await.expect("a route");
         let request = RegionRequest {
             region_id: route.region.0,
             epoch: Some(route.epoch),

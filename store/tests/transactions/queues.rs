@@ -9,7 +9,7 @@ use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, LockRange, LockRead, TxnShare};
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::locks::{AcquireLocksError, DecideError, GrantedLock, LockHints, RegionLockSpec, TxnLocks};
 use futures::future::join_all;
 use tokio::task::JoinHandle;
@@ -58,7 +58,7 @@ impl Process {
             }
         };
         let parts: Vec<RegionLockSpec> = LETTERS.into_iter().zip(1..).map(part).collect();
-        TxnLocks::take(&self.way, &self.hints, &parts, Timeouts::within(WAIT_TIMEOUT)).await
+        TxnLocks::take(&self.way, &self.hints, &parts, RequestContext::internal(WAIT_TIMEOUT)).await
     }
 
     /// Raises the value of every key. `None`: that certainly did not happen, or the outcome is unknown.
@@ -86,7 +86,7 @@ impl Process {
             wipes: Vec::new(),
         };
         let shares = (0..).zip(taken.iter().zip(&found)).map(share).collect();
-        match locks.decide(shares, Timeouts::within(WAIT_TIMEOUT)).await {
+        match locks.decide(shares, RequestContext::internal(WAIT_TIMEOUT)).await {
             Ok(revision) => Some(self.world.sequencer.uses(revision)),
             Err(DecideError::Over | DecideError::Unknown(_)) => None,
             Err(other) => panic!("{other:?}"),
@@ -108,7 +108,7 @@ impl Process {
     /// The value of the keys.
     async fn value(&self, name: &str) -> u64 {
         let (locks, taken) = self.lock(name).await.expect("nothing goes wrong any more");
-        locks.release(Timeouts::within(WAIT_TIMEOUT)).await;
+        locks.release(RequestContext::internal(WAIT_TIMEOUT)).await;
         count(&taken[0].data[0].kvs[0])
     }
 }

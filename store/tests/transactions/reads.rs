@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRe
 use braid_proto::id::StoreId;
 use braid_proto::key::user_key;
 use braid_proto::pb::{FrontierRequest, ReadRequest, RegionRequest, region_request, region_response};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use tokio::time::{Instant, timeout};
 
 use super::atomicity_checker::{AtomicityChecker, Expect};
@@ -110,11 +110,14 @@ async fn counts_at_replicas(world: &ClusterHandle, key: &str, range_end: &str, f
     let (route, _) = world.leader(&user_key(key.as_bytes())).await;
     let range = RangeRequest { key: text(key), range_end: text(range_end), serializable: true, ..Default::default() };
     let read = region_request::Op::Read(ReadRequest { range: Some(range), floor, ..Default::default() });
-    let count =
-        async |store| match world.client.call_replica(&route, StoreId(store), &read, Timeouts::within(LIMIT)).await {
-            Ok(region_response::Result::Range(answer)) => answer.count,
-            other => panic!("store {store}: {other:?}"),
-        };
+    let count = async |store| match world
+        .client
+        .call_replica(&route, StoreId(store), &read, RequestContext::internal(LIMIT))
+        .await
+    {
+        Ok(region_response::Result::Range(answer)) => answer.count,
+        other => panic!("store {store}: {other:?}"),
+    };
     futures::future::join_all((1..=3).map(count)).await
 }
 

@@ -116,7 +116,7 @@ impl Coordinator {
             txn: &TxnRequest::default(),
             parts: &[(1, "a"), (2, "n"), (3, "u")].map(part),
             has_ranges: false,
-            timeouts: Timeouts::within(Duration::from_secs(600)),
+            call: RequestContext::internal(Duration::from_secs(600)),
         };
         match commit.run().await {
             Ok(CommitEnd::Committed(_)) => None,

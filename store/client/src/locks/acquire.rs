@@ -20,7 +20,7 @@ use futures::future::join_all;
 use super::{
     AcquireLocksError, GrantedLock, LockAttempt, LockHints, LockWaitPolicy, RegionLockSpec, TxnLocks, UnattachedLeases,
 };
-use crate::deadline::Timeouts;
+use crate::RequestContext;
 use crate::regions::RegionClient;
 
 /// Which part of a transaction is its primary, and whether that part is locked.
@@ -47,7 +47,7 @@ pub struct LockAcquisition<'a> {
     regions: &'a Arc<RegionClient>,
     hints: &'a LockHints,
     parts: &'a [RegionLockSpec],
-    timeouts: Timeouts,
+    call: RequestContext,
     locks: TxnLocks,
     /// The index of the part that is not locked.
     last_agent: Option<usize>,
@@ -64,7 +64,7 @@ impl<'a> LockAcquisition<'a> {
         hints: &'a LockHints,
         parts: &'a [RegionLockSpec],
         primary: Primary,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Self {
         let (index, last_agent, is_urgent, returns_failed_txn) = match primary {
             Primary::Lowest => (0, None, false, false),
@@ -76,7 +76,7 @@ impl<'a> LockAcquisition<'a> {
         locks.is_urgent = is_urgent;
         locks.returns_failed_txn = returns_failed_txn;
         let granted = parts.iter().map(|_| None).collect();
-        Self { regions, hints, parts, timeouts, locks, last_agent, granted, decided_txns: hints.recently_decided() }
+        Self { regions, hints, parts, call, locks, last_agent, granted, decided_txns: hints.recently_decided() }
     }
 
     /// Waits for the lock of the part at `wait_for`, and then tries all missing locks in parallel. Returns the index of the first part with
@@ -119,7 +119,7 @@ impl<'a> LockAcquisition<'a> {
                 self.restart().await;
                 if index > 0 {
                     let part = RegionLockSpec { attaches: Vec::new(), ..parts[index].clone() };
-                    Box::pin(wait_until_free(self.regions, &part, self.timeouts)).await?;
+                    Box::pin(wait_until_free(self.regions, &part, self.call)).await?;
                 }
                 return Err(AcquireLocksError::Again("conflict"));
             }
@@ -157,7 +157,7 @@ impl<'a> LockAcquisition<'a> {
                     LockWaitPolicy::Try { happened: &self.decided_txns, parallel: parallel.filter(|_| index == 0) }
                 }
             };
-            self.locks.request_lock(&parts[index], policy, self.timeouts)
+            self.locks.request_lock(&parts[index], policy, self.call)
         });
         let responses: Result<Vec<LockAttempt>, _> = join_all(requests).await.into_iter().collect();
         let outcome = match responses {
@@ -230,7 +230,7 @@ impl<'a> LockAcquisition<'a> {
         // All lower parts are locked, and were requested in key order.
         self.locks.requested_keys.truncate(index);
         if !beyond.is_empty() {
-            self.locks.start_release(beyond, self.timeouts).await;
+            self.locks.start_release(beyond, self.call).await;
         }
     }
 
@@ -257,7 +257,7 @@ enum LockWait {
 pub async fn wait_until_free(
     regions: &Arc<RegionClient>,
     part: &RegionLockSpec,
-    timeouts: Timeouts,
+    call: RequestContext,
 ) -> Result<(), AcquireLocksError> {
     let never = Compare {
         key: strip_user(part.key()).unwrap_or_default(),
@@ -269,7 +269,7 @@ pub async fn wait_until_free(
     let probe = RegionLockSpec { reads: Vec::new(), compares: vec![never], ..part.clone() };
     let mut locks = TxnLocks::new(regions, &probe);
     locks.requested_keys.push(probe.key().clone());
-    let response = locks.request_lock(&probe, LockWaitPolicy::Wait, timeouts).await?;
+    let response = locks.request_lock(&probe, LockWaitPolicy::Wait, call).await?;
     if !matches!(response, LockAttempt::Taken { .. }) {
         locks.requested_keys.clear();
     }

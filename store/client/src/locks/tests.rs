@@ -12,6 +12,7 @@ use braid_proto::service::{BoxFuture, RegionService};
 use parking_lot::Mutex;
 
 use super::*;
+use crate::deadline::Timeouts;
 
 /// A region's answer to a lock request.
 enum ScriptedLockResponse {
@@ -122,7 +123,7 @@ impl World {
     }
 
     async fn take_parts(&self, parts: &[RegionLockSpec]) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
-        TxnLocks::take(&self.regions, &self.hints, parts, timeouts()).await
+        TxnLocks::take(&self.regions, &self.hints, parts, call()).await
     }
 
     /// Locks all three regions, and returns what they were asked.
@@ -133,7 +134,7 @@ impl World {
         assert_eq!(taken.iter().map(|lock| lock.token.region_id).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!(self.store.0.lock().lines.len(), 0, "the whole script was used");
         self.store.0.lock().decision = Some(DecideResponse { over: false, revision: 9 });
-        assert_eq!(locks.decide(shares(&taken), timeouts()).await.expect("decided"), 9);
+        assert_eq!(locks.decide(shares(&taken), call()).await.expect("decided"), 9);
         self.asked()
     }
 
@@ -166,8 +167,8 @@ fn part(region: u64, key: &'static str, leases: &[i64]) -> RegionLockSpec {
     }
 }
 
-fn timeouts() -> Timeouts {
-    Timeouts::within(Duration::from_secs(5))
+fn call() -> RequestContext {
+    RequestContext::internal(Duration::from_secs(5))
 }
 
 /// Shares that change nothing.
@@ -332,11 +333,12 @@ async fn who_would_change_nothing_gives_up_what_is_locked() {
 #[tokio::test(start_paused = true)]
 async fn transaction_keeps_its_age_across_attempts() {
     let world = World::new([ScriptedLockResponse::Fails]);
-    let timeouts = Timeouts::of(&tonic::metadata::MetadataMap::new(), Duration::from_secs(7));
+    let call =
+        RequestContext::authorized(Timeouts::of(&tonic::metadata::MetadataMap::new(), Duration::from_secs(7)), None);
     let parts = [part(1, "a", &[]), part(2, "n", &[])];
-    assert!(TxnLocks::take(&world.regions, &world.hints, &parts, timeouts).await.is_err());
+    assert!(TxnLocks::take(&world.regions, &world.hints, &parts, call).await.is_err());
     tokio::time::advance(Duration::from_secs(2)).await;
-    assert!(TxnLocks::take(&world.regions, &world.hints, &parts, timeouts).await.is_ok());
+    assert!(TxnLocks::take(&world.regions, &world.hints, &parts, call).await.is_ok());
     assert_eq!(world.store.0.lock().ages_ms, [0, 2_000, 2_000]);
 }
 
@@ -345,7 +347,7 @@ async fn primary_is_asked_however_young_the_locks_seem() {
     let world = World::new([]);
     let (locks, _) = world.take().await.expect("both are locked");
     world.asked();
-    assert!(!locks.are_held(timeouts()).await.expect("answered"));
+    assert!(!locks.are_held(call()).await.expect("answered"));
     assert_eq!(world.asked(), ["r1 outcome"]);
 }
 
@@ -370,7 +372,7 @@ async fn an_aborted_transaction_releases_everything() {
     let (locks, taken) = world.take().await.expect("both are locked");
     world.asked();
     world.store.0.lock().decision = Some(DecideResponse { over: true, revision: 0 });
-    assert!(matches!(locks.decide(shares(&taken), timeouts()).await, Err(DecideError::Over)));
+    assert!(matches!(locks.decide(shares(&taken), call()).await, Err(DecideError::Over)));
     assert_eq!(world.asked(), ["r1 release", "r2 release"]);
 }
 
@@ -381,7 +383,7 @@ async fn a_decision_that_is_dropped_releases_only_the_primary() {
         let world = World::new([]);
         let (locks, taken) = world.take_parts(&[part(1, "a", &[]), second]).await.expect("both are locked");
         world.asked();
-        assert!(futures::poll!(Box::pin(locks.decide(shares(&taken), timeouts()))).is_pending());
+        assert!(futures::poll!(Box::pin(locks.decide(shares(&taken), call()))).is_pending());
         // A task releases it, and this runtime runs all others before it returns to the test.
         tokio::task::yield_now().await;
         assert_eq!(world.asked(), ["r1 release one"]);

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::stalled_leader::OVERDUE;
 use super::{CallError, RegionClient, refusal_for, result_of, unknown_store};
-use crate::deadline::Timeouts;
+use crate::RequestContext;
 use crate::retry::RetryClass;
 use crate::route_table::Route;
 use crate::stores::CallEvent;
@@ -53,20 +53,20 @@ impl RegionClient {
         store: StoreId,
         hedged_request: HedgedRequest<'_>,
         pending_call: &mut Option<PendingCall>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<(StoreId, region_response::Result), CallError> {
         let Some(first) = pending_call else {
-            return Ok((store, self.send_hedged(route, store, hedged_request, pending_call, timeouts).await?));
+            return Ok((store, self.send_hedged(route, store, hedged_request, pending_call, call).await?));
         };
         let (from, mut second) = (first.store, None);
         let asked = async {
             if from == store {
                 let _wait = trace::wait(RequestPhase::Network);
                 // Another request would only delay its answer to the first one.
-                sleep_until(timeouts.deadline.min(Instant::now() + POLL_INTERVAL)).await;
+                sleep_until(call.deadline().min(Instant::now() + POLL_INTERVAL)).await;
                 return Ok(unresponsive_result());
             }
-            self.send_hedged(route, store, hedged_request, &mut second, timeouts).await
+            self.send_hedged(route, store, hedged_request, &mut second, call).await
         };
         let answer = match select(pin!(asked), &mut first.response).await {
             Either::Left((answer, _)) => return Ok((store, answer?)),
@@ -86,10 +86,10 @@ impl RegionClient {
         store: StoreId,
         op: &region_request::Op,
         pending_call: Option<&PendingCall>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> bool {
         pending_call.is_some_and(|pending| pending.store == store)
-            && timeouts.for_response(op).deadline > timeouts.deadline
+            && call.timeouts.for_response(op).deadline > call.deadline()
             && self.may_lead(route, store)
     }
 
@@ -130,15 +130,15 @@ impl RegionClient {
         store: StoreId,
         hedged_request: HedgedRequest<'_>,
         pending_call: &mut Option<PendingCall>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<region_response::Result, CallError> {
-        let timeouts = timeouts.for_response(hedged_request.op);
+        let call = call.with_timeouts(call.timeouts.for_response(hedged_request.op));
         let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
-        let Some(answering) = self.send(route, store, hedged_request.op, timeouts) else { return Ok(unknown_store()) };
-        let late = match answering.next_event(timeouts.deadline.min(batch::now() + plus_round_trips(OVERDUE))).await {
+        let Some(answering) = self.send(route, store, hedged_request.op, call) else { return Ok(unknown_store()) };
+        let late = match answering.next_event(call.deadline().min(batch::now() + plus_round_trips(OVERDUE))).await {
             CallEvent::Response(answer) => return result_of(Some(answer)),
             // Boxed, because few requests get here.
-            call_event => Box::pin(self.await_late(call_event, store, hedged_request, pending_call, timeouts)),
+            call_event => Box::pin(self.await_late(call_event, store, hedged_request, pending_call, call)),
         };
         late.await
     }
@@ -150,12 +150,12 @@ impl RegionClient {
         store: StoreId,
         hedged_request: HedgedRequest<'_>,
         pending_call: &mut Option<PendingCall>,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<region_response::Result, CallError> {
-        match self.await_overdue(call_event, hedged_request, store, timeouts).await? {
+        match self.await_overdue(call_event, hedged_request, store, call).await? {
             CallEvent::Response(answer) => result_of(Some(answer)),
             CallEvent::Unresponsive(rest) => {
-                *pending_call = Some(PendingCall { store, response: Box::pin(rest.wait_until(timeouts.deadline)) });
+                *pending_call = Some(PendingCall { store, response: Box::pin(rest.wait_until(call.deadline())) });
                 Ok(unresponsive_result())
             }
             CallEvent::Overdue(_) => result_of(None),

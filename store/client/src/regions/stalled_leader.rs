@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::hedge::HedgedRequest;
 use super::{CallError, RegionClient, refusal_for};
-use crate::deadline::Timeouts;
+use crate::RequestContext;
 use crate::lost_region::lost;
 use crate::operation::rule;
 use crate::retry::RetryClass;
@@ -45,7 +45,7 @@ impl RegionClient {
         mut call_event: CallEvent,
         hedged_request: HedgedRequest<'_>,
         store: StoreId,
-        timeouts: Timeouts,
+        call: RequestContext,
     ) -> Result<CallEvent, CallError> {
         let (is_read, is_lock) =
             (hedged_request.kind == RetryClass::Read, matches!(hedged_request.op, region_request::Op::Lock(_)));
@@ -60,14 +60,14 @@ impl RegionClient {
             };
             // The replica in this process was not chosen for leading.
             if rule(hedged_request.op).any_replica && self.stores.is_local(store) {
-                return Ok(answering.next_event(timeouts.deadline).await);
+                return Ok(answering.next_event(call.deadline()).await);
             }
             let (route, now) = (self.router.find_cached(hedged_request.key), Instant::now());
             was_replaced = route.as_ref().and_then(|route| route.leader()).is_some_and(|leader| leader != store);
             if !was_replaced {
                 self.spawn_leader_check(hedged_request.key, store);
             }
-            if timeouts.is_over() {
+            if call.timeouts.is_over() {
                 return Ok(CallEvent::Overdue(answering));
             }
             replaced_checks = if was_replaced && self.stores.is_unresponsive(store) { replaced_checks + 1 } else { 0 };
@@ -77,15 +77,14 @@ impl RegionClient {
             }
             if let Some(route) = route.filter(|_| is_lock && !was_replaced && self.stores.is_unresponsive(store)) {
                 route.health.record_failure(now);
-                let is_lost = |lasts: &Duration| timeouts.lost_after.is_some_and(|after| *lasts >= after);
+                let is_lost = |lasts: &Duration| call.lost_after.is_some_and(|after| *lasts >= after);
                 if let Some(lasts) = route.health.outage_duration(now).filter(is_lost) {
                     return Err(CallError::Failed(lost(&route, lasts)));
                 }
             }
             // A leader that was replaced gets this time, too: after a handover, its answer is on its way.
-            call_event = answering
-                .next_event(timeouts.deadline.min(now + plus_round_trips(PAUSE_MIN) + (now - begun) / 8))
-                .await;
+            call_event =
+                answering.next_event(call.deadline().min(now + plus_round_trips(PAUSE_MIN) + (now - begun) / 8)).await;
         }
     }
 
@@ -109,8 +108,8 @@ impl RegionClient {
     /// Asks `store` whether it leads, and updates the route. Whom it names as the leader is not believed, because that may be old.
     async fn probe_leadership(&self, route: &Arc<Route>, store: StoreId) {
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let timeouts = Timeouts::within(plus_round_trips(OVERDUE));
-        let reason = match self.call_replica(route, store, &op, timeouts).await {
+        let call = RequestContext::internal(plus_round_trips(OVERDUE));
+        let reason = match self.call_replica(route, store, &op, call).await {
             Ok(region_response::Result::Refusal(refusal)) => refusal.reason,
             Ok(_) => return route.on_leader_response(store),
             Err(_) => return,

@@ -6,6 +6,7 @@ use braid_proto::service::BoxFuture;
 use futures::future::join_all;
 
 use super::*;
+use crate::deadline::Timeouts;
 
 /// A replica of a region without a leader. It still takes `believes` for the leader.
 struct Leaderless {
@@ -42,20 +43,20 @@ async fn a_process_that_is_cut_off_looks_for_leaders_only_for_a_moment() {
     let placement = silent.local_addr().expect("it has one").to_string();
     let regions = RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec![placement])));
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-    let region_call = async |timeouts: Timeouts| {
+    let region_call = async |call: RequestContext| {
         let begun = Instant::now();
-        match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await {
+        match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, call).await {
             Err(CallError::Failed(status)) => (status.message().to_owned(), begun.elapsed()),
             other => panic!("{other:?}"),
         }
     };
     let long = Duration::from_secs(7);
-    let (why, took) = region_call(Timeouts::within(long).when_partitioned()).await;
+    let (why, took) = region_call(RequestContext::authorized(Timeouts::within(long).when_partitioned(), None)).await;
     assert!(why == error::NO_LEADER.message && took < long / 4, "without a route: {why} after {took:?}");
     add_leaderless(&regions);
-    let (why, took) = region_call(Timeouts::within(long).when_partitioned()).await;
+    let (why, took) = region_call(RequestContext::authorized(Timeouts::within(long).when_partitioned(), None)).await;
     assert!(why == error::NO_LEADER.message && took < long / 4, "with a route: {why} after {took:?}");
-    let (why, took) = region_call(Timeouts::within(long)).await;
+    let (why, took) = region_call(RequestContext::internal(long)).await;
     assert!(why == error::TIMEOUT.message && took > long / 2, "{why} after {took:?}");
 }
 
@@ -79,11 +80,11 @@ async fn a_later_step_of_a_request_that_was_cut_off_looks_for_its_leader_as_well
     regions.add_local(StoreId(1), Arc::new(Elected::default()));
     let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
     regions.router.learn(vec![Region { id: 7, epoch, peers: vec![Peer::voter(1, 1)], ..Region::default() }]);
-    let timeouts = Timeouts::within(Duration::from_secs(7)).when_partitioned();
+    let call = RequestContext::authorized(Timeouts::within(Duration::from_secs(7)).when_partitioned(), None);
     // The steps before have taken this long.
     tokio::time::advance(Duration::from_secs(2)).await;
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-    let answer = regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await;
+    let answer = regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, call).await;
     assert!(matches!(answer, Ok(region_response::Result::Frontier(_))), "{answer:?}");
 }
 
@@ -96,7 +97,7 @@ async fn requests_that_wait_for_a_leader_look_for_it_together() {
     let region_call = async |number| {
         tokio::time::sleep(Duration::from_millis(number)).await;
         let region_call = RegionCall { anchor: b"k", within: |_: &_| true, op: &op };
-        regions.call(region_call, Timeouts::within(Duration::from_secs(2))).await
+        regions.call(region_call, RequestContext::internal(Duration::from_secs(2))).await
     };
     let answers = join_all((0..300).map(|number| region_call(number % 50))).await;
     assert!(answers.iter().all(Result::is_err), "nobody leads");
@@ -119,7 +120,7 @@ async fn a_hint_is_followed_at_once_to_a_store_that_has_just_refused() {
     regions.add_local(StoreId(2), Arc::new(Elected::default()));
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
     let region_call = RegionCall { anchor: b"k", within: |_: &_| true, op: &op };
-    let answer = regions.call(region_call, Timeouts::within(Duration::from_secs(7))).now_or_never();
+    let answer = regions.call(region_call, RequestContext::internal(Duration::from_secs(7))).now_or_never();
     assert!(matches!(answer, Some(Ok(region_response::Result::Frontier(_)))), "{answer:?}");
 }
 
@@ -134,7 +135,7 @@ async fn watches_follow_a_new_hint_at_once_but_pause_between_replicas_that_name_
             StoreId(store),
             Some(Refusal { reason }),
             8,
-            Timeouts::within(retry::pause(8) / 4),
+            RequestContext::internal(retry::pause(8) / 4),
         )
     };
     assert!(heed(2, 3).now_or_never().is_some());
@@ -148,7 +149,13 @@ async fn a_watch_that_learns_of_a_split_after_a_request_keeps_the_leader() {
     let current = vec![Region { id: 7, epoch: Some(route.epoch), peers: route.peers.clone(), ..Region::default() }];
     let reason = Some(refusal::Reason::EpochMismatch(EpochMismatch { current }));
     regions
-        .on_region_error(b"k", StoreId(1), Some(Refusal { reason }), 0, Timeouts::within(Duration::from_secs(1)))
+        .on_region_error(
+            b"k",
+            StoreId(1),
+            Some(Refusal { reason }),
+            0,
+            RequestContext::internal(Duration::from_secs(1)),
+        )
         .await;
     assert_eq!(route.leader(), Some(StoreId(1)));
 }
@@ -157,8 +164,13 @@ async fn a_watch_that_learns_of_a_split_after_a_request_keeps_the_leader() {
 async fn an_answer_of_the_leader_ends_the_wait_for_placement() {
     let (regions, route) = led_by_first_store();
     let refusal = Refusal { reason: Some(refusal::Reason::RegionNotFound(RegionNotFound {})) };
-    let mut wait =
-        pin!(regions.on_region_error(b"k", StoreId(1), Some(refusal), 3, Timeouts::within(Duration::from_secs(1))));
+    let mut wait = pin!(regions.on_region_error(
+        b"k",
+        StoreId(1),
+        Some(refusal),
+        3,
+        RequestContext::internal(Duration::from_secs(1))
+    ));
     assert!(wait.as_mut().now_or_never().is_none());
     route.on_leader_response(StoreId(2));
     assert!(wait.now_or_never().is_some());

@@ -8,7 +8,7 @@ use braid_proto::service::{BoxFuture, RegionService};
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::deadline::Timeouts;
+use crate::RequestContext;
 use crate::regions::{CallError, RegionCall, RegionClient};
 
 fn refusal(reason: Reason) -> Refusal {
@@ -124,11 +124,16 @@ async fn a_long_read_outlasts_a_large_delete_or_names_it() {
     let epoch = Some(pb::RegionEpoch { conf_ver: 1, version: 1 });
     regions.router.learn(vec![Region { id: 7, epoch, peers: vec![Peer::voter(11, 1)], ..Region::default() }]);
     let op = region_request::Op::Versions(Default::default());
-    let minute = || Timeouts::within(Duration::from_secs(60)).reporting_lost_regions();
+    let minute = || RequestContext::internal(Duration::from_secs(60)).reporting_lost_regions();
     match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, minute()).await {
         Err(CallError::Failed(status)) => assert!(status.message().contains("r7 is still applying"), "{status}"),
         other => panic!("{other:?}"),
     }
-    let page = regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, minute().prolongable()).await;
+    let page = regions
+        .call(
+            RegionCall { anchor: b"k", within: |_: &_| true, op: &op },
+            minute().with_timeouts(minute().timeouts.prolongable()),
+        )
+        .await;
     assert!(matches!(page, Ok(region_response::Result::Versions(_))), "{page:?}");
 }

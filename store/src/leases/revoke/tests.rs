@@ -7,7 +7,7 @@ use std::future::{pending, ready};
 use std::time::Duration;
 
 use braid_proto::pb::{AttachedKeysResponse, DecideRequest, Refusal, TooLarge, Unknown, refusal};
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 
 use super::*;
 use world::{FakeRegions, FakeRegionsState, LEASE, other_txn};
@@ -39,7 +39,7 @@ impl FakeRegions {
             LEASE,
             &ranges,
             &is_revoking,
-            Timeouts::within(step_timeout).reporting_lost_regions(),
+            RequestContext::internal(step_timeout).reporting_lost_regions(),
         )
         .await
     }
@@ -81,8 +81,8 @@ async fn revocation_deletes_only_if_confirmed_under_locks() {
     let denied = || -> BoxFuture<bool> { Box::pin(ready(world.locked() < 2)) };
     let unanswered = || -> BoxFuture<bool> { Box::pin(pending()) };
     for is_revoking in [&denied as IsRevoking<'_>, &unanswered] {
-        let timeouts = Timeouts::within(WAIT_TIMEOUT);
-        let ended = delete_lease_keys(&world.cluster, &world.hints, &large, LEASE, &all, is_revoking, timeouts).await;
+        let call = RequestContext::internal(WAIT_TIMEOUT);
+        let ended = delete_lease_keys(&world.cluster, &world.hints, &large, LEASE, &all, is_revoking, call).await;
         ended.expect_err("it is not confirmed");
         assert_eq!((world.decisions(), world.locked()), (0, 0));
     }
@@ -122,7 +122,7 @@ async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
             LEASE,
             &all,
             &is_revoking,
-            Timeouts::within(WAIT_TIMEOUT),
+            RequestContext::internal(WAIT_TIMEOUT),
         )
     };
     revoke().await.expect("two keys need no turn");
@@ -149,7 +149,7 @@ async fn a_revocation_that_is_held_up_passes_its_turn_on() {
         LEASE,
         &all,
         &is_revoking,
-        Timeouts::within(4 * TURN_MAX)
+        RequestContext::internal(4 * TURN_MAX)
     ));
     assert!(timeout(TURN_MAX, &mut many).await.is_err(), "it waits for a turn");
     world.state().lost.insert(2);

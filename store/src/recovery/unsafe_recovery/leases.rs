@@ -20,7 +20,7 @@ use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{GrantLeaseRequest, LeaseRange, RegisterLeaseRequest, region_response};
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Timeouts;
+use braid_store_client::RequestContext;
 use braid_store_client::regions::RegionCall;
 use braid_store_core::view::Damaged;
 use braid_world::backoff::Backoff;
@@ -139,5 +139,7 @@ async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
 
 async fn send_request(cluster: &RegionClient, anchor: &[u8], op: &Op) -> Option<region_response::Result> {
     let region_call = RegionCall { anchor, within: |_: &_| true, op };
-    Box::pin(cluster.call(region_call, Timeouts::within(election_timing::plus_elections(REQUEST_TIMEOUT)))).await.ok()
+    Box::pin(cluster.call(region_call, RequestContext::internal(election_timing::plus_elections(REQUEST_TIMEOUT))))
+        .await
+        .ok()
 }

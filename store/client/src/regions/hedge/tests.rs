@@ -26,6 +26,8 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::*;
+use crate::RequestContext;
+use crate::deadline::Timeouts;
 use crate::lost_region;
 use crate::regions::RegionCall;
 
@@ -168,7 +170,7 @@ async fn led_by(frozen: &PausedStore) -> (Arc<RegionClient>, Arc<SuccessorStore>
 
 async fn ask(regions: &RegionClient, op: region_request::Op) -> Result<region_response::Result, CallError> {
     let region_call = RegionCall { anchor: b"k", within: |_: &_| true, op: &op };
-    regions.call(region_call, Timeouts::within(LONG)).await
+    regions.call(region_call, RequestContext::internal(LONG)).await
 }
 
 #[tokio::test]
@@ -201,8 +203,8 @@ async fn a_write_to_a_silent_and_replaced_leader_fails_before_its_connection_doe
     successor.leads.store(true, Ordering::SeqCst);
     let put = region_request::Op::Put(PutRequest::default());
     // The stream lasts for ten seconds.
-    let timeouts = Timeouts::within(Duration::from_secs(9));
-    match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &put }, timeouts).await {
+    let call = RequestContext::internal(Duration::from_secs(9));
+    match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &put }, call).await {
         Err(CallError::Failed(status)) => assert_eq!(status.message(), TIMEOUT_CONNECTION_LOST.message),
         other => panic!("{other:?}"),
     }
@@ -235,8 +237,13 @@ async fn the_wait_for_a_silent_store_ends_at_the_deadline() {
     let op = region_request::Op::Frontier(FrontierRequest::default());
     let mut pending_call = Some(PendingCall { store: FROZEN, response: Box::pin(std::future::pending()) });
     let hedged_request = HedgedRequest { key: b"k", op: &op, kind: RetryClass::Read };
-    let attempt =
-        regions.attempt(&route, FROZEN, hedged_request, &mut pending_call, Timeouts::within(POLL_INTERVAL / 10));
+    let attempt = regions.attempt(
+        &route,
+        FROZEN,
+        hedged_request,
+        &mut pending_call,
+        RequestContext::internal(POLL_INTERVAL / 10),
+    );
     assert!(tokio::time::timeout(POLL_INTERVAL / 2, attempt).await.is_ok());
 }
 
@@ -245,8 +252,8 @@ async fn the_wait_for_a_silent_store_ends_at_the_deadline() {
 async fn a_lock_on_its_way_to_a_frozen_leader_is_given_up_with_the_region() {
     let (regions, _) = led_by(&PausedStore::default()).await;
     let op = region_request::Op::Lock(LockRequest::default());
-    let timeouts = Timeouts { lost_after: Some(Duration::from_millis(200)), ..Timeouts::within(LONG) };
-    match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await {
+    let call = RequestContext::internal(LONG).giving_up_after(Duration::from_millis(200));
+    match regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, call).await {
         Err(CallError::Failed(status)) => assert!(lost_region::is_lost_region(&status), "{status}"),
         other => panic!("{other:?}"),
     }
@@ -269,8 +276,9 @@ async fn requests_fail_over_from_stalled_leader() {
         let (regions, successor) = led_by(&PausedStore::default()).await;
         regions.add_local(FROZEN, Arc::new(Hanging));
         successor.leads.store(true, Ordering::SeqCst);
-        let first =
-            regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &put }, Timeouts::within(limit)).await;
+        let first = regions
+            .call(RegionCall { anchor: b"k", within: |_: &_| true, op: &put }, RequestContext::internal(limit))
+            .await;
         assert!(matches!(&first, Err(CallError::Failed(status)) if status.message() == TIMEOUT.message), "{first:?}");
         successor.asked_more_than(0).await;
         assert!(matches!(ask(&regions, put.clone()).await, Ok(region_response::Result::Put(_))));
@@ -285,7 +293,7 @@ async fn watch_leaves_a_former_leader_that_stays_busy() {
     let route = regions.router.find_cached(b"k").expect("known");
     let store_after = async |attempt| {
         let busy = Refusal { reason: Some(refusal::Reason::Busy(Busy::default())) };
-        regions.on_region_error(b"k", FROZEN, Some(busy), attempt, Timeouts::within(LONG)).await;
+        regions.on_region_error(b"k", FROZEN, Some(busy), attempt, RequestContext::internal(LONG)).await;
         regions.likely_leader(&route, attempt + 1)
     };
     assert_eq!((store_after(0).await, successor.asked.load(Ordering::SeqCst)), (FROZEN, 0), "a short wait is usual");
@@ -301,9 +309,8 @@ async fn watches_are_not_sent_to_a_store_that_requests_have_found_silent() {
     let (regions, _) = led_by(&PausedStore::default()).await;
     let route = regions.router.find_cached(b"k").expect("known");
     assert_eq!(regions.likely_leader(&route, 0), FROZEN);
-    let (put, timeouts) = (region_request::Op::Put(PutRequest::default()), Timeouts::within(LONG));
-    let _unanswered =
-        regions.send(&route, FROZEN, &put, timeouts).expect("an address").next_event(timeouts.deadline).await;
+    let (put, call) = (region_request::Op::Put(PutRequest::default()), RequestContext::internal(LONG));
+    let _unanswered = regions.send(&route, FROZEN, &put, call).expect("an address").next_event(call.deadline()).await;
     assert_eq!([0, 1, 2].map(|attempt| regions.likely_leader(&route, attempt)), [HEIR; 3]);
 }
 
@@ -368,12 +375,13 @@ async fn page_keeps_its_deadline_after_its_store_was_given_up_for_a_moment() {
     let range = RangeRequest { range_end: "z".into(), ..RangeRequest::default() };
     let op = region_request::Op::Read(ReadRequest { range: Some(range), ..ReadRequest::default() });
     let begun = Instant::now();
-    let timeouts = Timeouts::within(LONG / 6).reading(&tonic::metadata::MetadataMap::new());
+    let call =
+        RequestContext::authorized(Timeouts::within(LONG / 6).reading(&tonic::metadata::MetadataMap::new()), None);
     let misleads = async {
         sleep(LONG / 3).await;
         regions.router.find_cached(b"k").expect("known").set_leader(HEIR);
     };
-    let page = regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, timeouts);
+    let page = regions.call(RegionCall { anchor: b"k", within: |_: &_| true, op: &op }, call);
     let (answer, ()) = tokio::join!(page, misleads);
     assert!(matches!(answer, Ok(region_response::Result::Range(_))), "{answer:?}");
     assert!(begun.elapsed() < LONG + OVERDUE, "it is read once");
