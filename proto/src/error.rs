@@ -145,12 +145,6 @@ impl From<EtcdStatus> for Status {
 
 impl From<EtcdStatus> for EtcdError {
     fn from(error: EtcdStatus) -> EtcdError {
-        EtcdError { code: error.code as i32, message: error.message.to_owned() }
-    }
-}
-
-impl From<EtcdError> for Status {
-    fn from(error: EtcdError) -> Status {
-        Status::new(Code::from(error.code), error.message)
+        EtcdError { code: error.code as i32, message: error.message.to_owned(), ..Default::default() }
     }
 }

@@ -4,25 +4,22 @@
 //! New code decides by a code or a field instead. etcd's error messages are equally fixed, and are in [`crate::error`]. Identifiers, such
 //! as metadata keys and the names of states, stay with their messages.
 
-/// Why the outcome of a write is unknown if its connection broke. Distinguishes this case from a leader that was replaced.
-pub const CONNECTION_LOST: &str = "connection lost";
-
-/// Store to caller: why a region is busy for a request that may wait beyond its timeout.
+/// Store to caller: the text of the cause `LargeDelete`. Frozen only for `Gate::Since0_8`.
 pub const LARGE_DELETE_RUNNING: &str = "a large delete of these keys advances";
 
-/// Store to caller: why it is busy for a request that may fit into memory later.
+/// Store to caller: the text of the cause `MemoryInUse`. Frozen only for `Gate::Since0_8`.
 pub const WAITING_FOR_MEMORY: &str = "waiting for memory";
 
-/// Store to proxy: why it is busy for a follow that it has no memory for.
+/// Store to proxy: the text of the cause `WatchLimit`. Frozen only for `Gate::Since0_8`.
 pub const TOO_MANY_FOLLOWS: &str = "the proxy has too many watch subscriptions";
 
-/// Store to proxy to command: begins every rejection by the memory budget.
+/// Server to command: begins every rejection by the memory budget.
 pub const NO_MEMORY: &str = "braid: not enough memory for this request";
 
 /// Follows [`NO_MEMORY`] if the shortage is temporary.
 pub const MEMORY_IN_USE: &str = ": it is in use here or at a store";
 
-/// Begins the error of a request that needs an unresponsive region.
+/// Proxy to command: begins the error of a request that needs an unresponsive region.
 pub const REGION_UNRESPONSIVE: &str = "braid: the request needs region";
 
 /// Store to proxy: begins a region's rejection of restored keys, for example where there are, or were, others.
@@ -31,7 +28,7 @@ pub const NOT_RESTORED: &str = "braid: not restored: ";
 /// Proxy to command: why a login fails at a cluster that is being filled.
 pub const ONLY_ROOT: &str = "braid: this cluster is being filled, and has only its source's user root until it opens";
 
-/// Store to proxy: the error of a request that outdated permissions have authorised. It has had no effect.
+/// Store to proxy: the text of the cause `OutdatedAuth`. Frozen only for `Gate::Since0_8`.
 pub const OUTDATED_AUTH: &str = "braid: users or roles have changed since the request was authorised; send it again";
 
 /// Store to proxy: part of a region's rejection of restored keys while it has a watch.
@@ -66,7 +63,6 @@ mod tests {
 
     #[test]
     fn frozen_texts_are_unchanged() {
-        assert_eq!(CONNECTION_LOST, "connection lost");
         assert_eq!(LARGE_DELETE_RUNNING, "a large delete of these keys advances");
         assert_eq!(WAITING_FOR_MEMORY, "waiting for memory");
         assert_eq!(NO_MEMORY, "braid: not enough memory for this request");

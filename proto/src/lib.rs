@@ -20,6 +20,7 @@ pub mod limits_reached;
 pub mod queue_limits;
 pub mod quota;
 pub mod range;
+mod refusal_cause;
 pub mod region;
 pub mod relay;
 pub mod service;

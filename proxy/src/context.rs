@@ -2,8 +2,8 @@
 
 pub mod alarms;
 pub mod closed;
-pub(crate) mod permissions;
 pub mod quotas;
+pub(crate) mod retry;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl ProxyContext {
         self.as_reached(Timeouts::of(metadata, self.config.request_timeout))
     }
 
-    /// The same for a request that this process makes itself, to see whether it can serve clients.
+    /// The time limits of a request that this process makes itself, to see whether it can serve clients.
     pub fn own_timeouts(&self) -> Timeouts {
         self.as_reached(Timeouts::within(self.config.request_timeout))
     }
@@ -120,7 +120,7 @@ impl ProxyContext {
         }
     }
 
-    /// The same with [`RightsAge::Checked`], for a request that was taken apart.
+    /// Like [`Self::caller`] with [`RightsAge::Checked`], for a request that was taken apart.
     ///
     /// # Errors
     /// As for [`Self::caller`].

@@ -17,6 +17,7 @@ use tonic::Status;
 
 use crate::auth::RightsAge;
 use crate::context::ProxyContext;
+use crate::context::retry::NoMemoryRetry;
 use crate::kv::range::range;
 use crate::user_range::user_range;
 
@@ -37,7 +38,7 @@ pub async fn read(context: &ProxyContext, request: RangeRequest, timeouts: Timeo
         context.auth.heard(rights, call.timeouts).await?;
         Box::pin(read_any(context, request.clone(), call)).await
     };
-    context.with_permissions(rights, timeouts, attempt).await
+    context.retry(rights, timeouts, &mut NoMemoryRetry, attempt).await
 }
 
 async fn read_any(context: &ProxyContext, request: RangeRequest, call: RequestContext) -> Result<(), Status> {

@@ -1,4 +1,14 @@
-//! etcd's KV service. Each RPC has its own file; this one unpacks requests and completes headers.
+//! etcd's KV service. This file lists the steps of each call, in order:
+//!
+//! | Step | Where |
+//! |---|---|
+//! | 1. Wait for a turn and for memory | `ProxyContext::admit` |
+//! | 2. Identify the caller, and check the caller's permissions | [`ProxyContext::caller`], `KvService::authorize` |
+//! | 3. Check alarms, quotas and the closed state. A range does this before step 2 | `change`, `context::closed` |
+//! | 4. Execute the request at its regions | The call's own module |
+//! | 5. Record the call, and complete the header | The `serve_` methods |
+//!
+//! Steps 2 to 4 are an *attempt*, and are in the `try_` methods. `ProxyContext::retry` begins a refused attempt again.
 
 pub(crate) mod batch_get;
 pub mod compact;
@@ -16,6 +26,7 @@ pub mod unary_fast_path;
 use std::sync::Arc;
 
 use braid_auth::{Access, RequiredPermissions};
+use braid_proto::error::EtcdStatus;
 use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
@@ -40,6 +51,7 @@ use crate::auth::{AllowedRequest, Caller, RightsAge, UserCredentials};
 use crate::capabilities::GZIP;
 use crate::change::ClientChange;
 use crate::context::ProxyContext;
+use crate::context::retry::NoMemoryRetry;
 use crate::lease;
 use crate::metrics::operations::{OperationCount, OperationMetrics};
 use crate::ready;
@@ -65,7 +77,8 @@ impl KvService {
         let range = request.get_ref();
         self.context.may_read(Some(call.timeouts)).await?;
         let caller = self.context.caller(request, rights_for(range), call.timeouts).await?;
-        caller.authorize(|| validate::range(range).map(|()| RequiredPermissions::range(range)))
+        let needs = || validate::range(range).map(|()| RequiredPermissions::range(range));
+        self.authorize(&caller, needs, call).await
     }
 
     fn is_filling_error(&self, why: &Status) -> bool {
@@ -73,9 +86,17 @@ impl KvService {
         closure.is_some_and(|closure| closure.is_filling() && range::is_etcd_error(why, closure.error()))
     }
 
-    /// If a key is attached to a lease, all keys of that lease end with it. So the caller must be allowed to write those, too.
-    async fn may_attach(&self, caller: &Caller, asked: &AllowedRequest, call: RequestContext) -> Result<(), Status> {
-        lease::permissions::may_all(&self.context, caller, Access::Write, asked.leases(), call).await
+    /// Fails unless `caller` has the permissions that a request `needs`. If a request attaches a key to a lease, all keys of that lease end
+    /// with the key. So the caller must be allowed to write those keys, too.
+    async fn authorize(
+        &self,
+        caller: &Caller,
+        needs: impl FnOnce() -> Result<RequiredPermissions, EtcdStatus>,
+        call: RequestContext,
+    ) -> Result<AllowedRequest, Status> {
+        let asked = caller.authorize(needs)?;
+        lease::permissions::may_all(&self.context, caller, Access::Write, asked.leases(), call).await?;
+        Ok(asked)
     }
 
     async fn try_range(&self, request: &Request<RangeRequest>, call: RequestContext) -> Result<RangeResponse, Status> {
@@ -93,7 +114,7 @@ impl KvService {
             let header = self.context.header(Box::pin(self.context.revision()).await);
             return Ok(RangeResponse { header, ..RangeResponse::default() });
         };
-        let answer = range::range(&self.context, request.get_ref().clone(), call.reporting_shortage()).await?;
+        let answer = range::range(&self.context, request.get_ref().clone(), call).await?;
         self.context.must_still_be_open()?;
         asked.recheck().and(Ok(answer))
     }
@@ -111,20 +132,13 @@ impl KvService {
 
     async fn serve_range(&self, mut request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         annotate::read(&request.get_ref().key, &request.get_ref().range_end);
-        let mut reread = ReadRetry::default();
-        let mut answer = loop {
-            let demand = CallDemand::range(request.get_ref());
-            let admitted = self.context.admit(&mut request, demand).await?;
-            let begun = batch::now();
-            let timeouts = range_timeouts(&request, admitted.timeouts, is_page(request.get_ref()));
-            let attempt = |call| self.try_range(&request, call);
-            let answer = self.context.with_permissions(rights_for(request.get_ref()), timeouts, attempt).await;
-            if reread.is_final(&answer) {
-                break answer.inspect(|_| admitted.finish())?;
-            }
-            drop(admitted);
-            Box::pin(reread.wait(&self.context, answer.err(), begun, request.metadata_mut())).await?;
-        };
+        let demand = CallDemand::range(request.get_ref());
+        let admitted = self.context.admit(&mut request, demand).await?;
+        let timeouts = range_timeouts(&request, admitted.timeouts, is_page(request.get_ref()));
+        let mut reread = ReadRetry::new(&request, CallDemand::range, admitted);
+        let attempt = |call| self.try_range(&request, call);
+        let mut answer = self.context.retry(rights_for(request.get_ref()), timeouts, &mut reread, attempt).await?;
+        reread.finish();
         answer.header = self.context.complete_header(answer.header);
         self.operations.add(OperationCount::RANGE);
         annotate::range_response(&answer);
@@ -138,8 +152,8 @@ impl KvService {
         call: RequestContext,
     ) -> Result<PutResponse, Status> {
         let (caller, request) = (self.context.checked_caller(credentials, call.timeouts).await?, put.request());
-        let asked = caller.authorize(|| validate::put(request).map(|()| RequiredPermissions::put(request)))?;
-        self.may_attach(&caller, &asked, call).await?;
+        let needs = || validate::put(request).map(|()| RequiredPermissions::put(request));
+        self.authorize(&caller, needs, call).await?;
         let _changing = self.context.may_change(ClientChange::Put(request), call.timeouts).await?;
         put.send(&self.context, call).await
     }
@@ -149,13 +163,12 @@ impl KvService {
         annotate::write(&request.get_ref().key, &Bytes::new(), size);
         let demand = CallDemand::write(&request.get_ref().key, size);
         let mut admitted = self.context.admit(&mut request, demand).await?;
-        let timeouts = admitted.timeouts;
         let credentials = UserCredentials::of(&request);
         // Frees the headers before the wait, so that the next call reuses their memory.
         let put = put::PreparedPut::new(request.into_inner(), size);
-        let once = |call: RequestContext| self.try_put(&put, &credentials, call.reporting_shortage());
-        let attempt = || self.context.with_permissions(RightsAge::Checked, timeouts, once);
-        let mut answer = admitted.memory.write(&self.context, timeouts, attempt).await?;
+        let attempt = |call| self.try_put(&put, &credentials, call);
+        let mut answer =
+            self.context.retry(RightsAge::Checked, admitted.timeouts, &mut admitted.memory, attempt).await?;
         admitted.finish();
         audit::written(answer.header.as_ref());
         self.operations.add(OperationCount::PUT);
@@ -168,9 +181,10 @@ impl KvService {
         request: &Request<DeleteRangeRequest>,
         call: RequestContext,
     ) -> Result<DeleteRangeResponse, Status> {
-        let (caller, delete) =
-            (self.context.caller(request, RightsAge::Checked, call.timeouts).await?, request.get_ref());
-        caller.authorize(|| validate::delete_range(delete).map(|()| RequiredPermissions::delete_range(delete)))?;
+        let caller = self.context.caller(request, RightsAge::Checked, call.timeouts).await?;
+        let delete = request.get_ref();
+        let needs = || validate::delete_range(delete).map(|()| RequiredPermissions::delete_range(delete));
+        self.authorize(&caller, needs, call).await?;
         let _changing = self.context.may_change(ClientChange::DeleteRange(delete), call.timeouts).await?;
         delete_range::delete_range(&self.context, delete.clone(), call).await
     }
@@ -183,10 +197,9 @@ impl KvService {
         annotate::write(&request.get_ref().key, &request.get_ref().range_end, size);
         let demand = CallDemand::write(&request.get_ref().key, size);
         let mut admitted = self.context.admit(&mut request, demand).await?;
-        let timeouts = admitted.timeouts;
-        let once = |call: RequestContext| self.try_delete_range(&request, call.reporting_shortage());
-        let attempt = || self.context.with_permissions(RightsAge::Checked, timeouts, once);
-        let mut answer = admitted.memory.write(&self.context, timeouts, attempt).await?;
+        let attempt = |call| self.try_delete_range(&request, call);
+        let mut answer =
+            self.context.retry(RightsAge::Checked, admitted.timeouts, &mut admitted.memory, attempt).await?;
         admitted.finish();
         annotate::delete_response(&answer);
         audit::written(answer.header.as_ref());
@@ -203,8 +216,8 @@ impl KvService {
     ) -> Result<TxnResponse, Status> {
         let caller = self.context.caller(request, RightsAge::Checked, call.timeouts).await?;
         let (txn, ops_max) = (request.get_ref(), self.context.config.max_txn_ops);
-        let asked = caller.authorize(|| validate::txn(txn, ops_max).map(|()| RequiredPermissions::txn(txn)))?;
-        self.may_attach(&caller, &asked, call).await?;
+        let needs = || validate::txn(txn, ops_max).map(|()| RequiredPermissions::txn(txn));
+        let asked = self.authorize(&caller, needs, call).await?;
         let _changing = match is_write {
             true => Some(self.context.may_change(ClientChange::Txn(txn), call.timeouts).await?),
             false => self.context.may_read(Some(call.timeouts)).await.map(|()| None)?,
@@ -222,24 +235,19 @@ impl KvService {
     async fn serve_txn(&self, mut request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let (size, is_write) = (request.get_ref().encoded_len(), txn_writes(request.get_ref()));
         annotate::txn(request.get_ref(), size);
-        let mut reread = ReadRetry::default();
-        let mut answer = loop {
-            let demand = CallDemand::txn(request.get_ref(), size);
-            let mut admitted = self.context.admit(&mut request, demand).await?;
-            let begun = batch::now();
-            let timeouts = range_timeouts(&request, admitted.timeouts, reads_pages(request.get_ref()));
-            let once = |call: RequestContext| self.try_txn(&request, is_write, call.reporting_shortage());
-            let attempt = || self.context.with_permissions(RightsAge::Checked, timeouts, once);
-            let answer = match is_write {
-                true => admitted.memory.write(&self.context, timeouts, attempt).await,
-                false => attempt().await,
-            };
-            if is_write || reread.is_final(&answer) {
-                break answer.inspect(|_| admitted.finish())?;
-            }
-            drop(admitted);
-            Box::pin(reread.wait(&self.context, answer.err(), begun, request.metadata_mut())).await?;
-        };
+        let demand = CallDemand::txn(request.get_ref(), size);
+        let mut admitted = self.context.admit(&mut request, demand).await?;
+        let timeouts = range_timeouts(&request, admitted.timeouts, reads_pages(request.get_ref()));
+        let attempt = |call| self.try_txn(&request, is_write, call);
+        let (mut answer, mut reread);
+        if is_write {
+            answer = self.context.retry(RightsAge::Checked, timeouts, &mut admitted.memory, attempt).await?;
+            admitted.finish();
+        } else {
+            reread = ReadRetry::new(&request, |txn| CallDemand::txn(txn, txn.encoded_len()), admitted);
+            answer = self.context.retry(RightsAge::Checked, timeouts, &mut reread, attempt).await?;
+            reread.finish();
+        }
         annotate::txn_response(&answer);
         self.operations.add_txn(&answer);
         answer.header = self.context.complete_header(answer.header);
@@ -274,9 +282,9 @@ impl Kv for KvService {
         let context = Arc::clone(&self.context);
         let (unsent, wait_max) =
             (CallOrigin::with(|origin| Arc::clone(&origin.client.unsent)), timeouts.client_deadline() - batch::now());
-        // Boxed: it needs much space, also while it waits.
-        let attempt = |call| self.try_range_stream(&request, call);
-        let first = Box::pin(self.context.with_permissions(rights_for(request.get_ref()), timeouts, attempt));
+        let (attempt, no_retry) = (|call| self.try_range_stream(&request, call), &mut NoMemoryRetry);
+        // Boxed: the first attempt needs much space, also while it waits.
+        let first = Box::pin(self.context.retry(rights_for(request.get_ref()), timeouts, no_retry, attempt));
         // A client that does not read keeps no slot.
         let admitted = unsent.as_ref().is_none_or(|unsent| unsent.allows_large_read()).then_some(admitted);
         let (asked, stream) =
@@ -317,7 +325,7 @@ impl Kv for KvService {
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
         let timeouts = self.context.require_root(&request).await?;
-        // Nobody has to wait for it, because it changes no key.
+        // No alarm has to wait for a compaction, because a compaction changes no key.
         drop(self.context.may_change(ClientChange::Compaction, timeouts).await?);
         let (metadata, _, request) = request.into_parts();
         let _wait = trace::wait(RequestPhase::Network);

@@ -43,6 +43,7 @@ use crate::audit;
 use crate::auth::{RightsAge, UserCredentials};
 use crate::change::ClientChange;
 use crate::context::ProxyContext;
+use crate::context::retry::NoMemoryRetry;
 use crate::store_response::unexpected;
 use keep_alive::KeepAlives;
 use keep_alive_auth::{AuthorizedKeepAlives, KeepAliveCaller};
@@ -103,7 +104,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
         let attempt = |call| self.try_grant(&request, call);
-        let granted = self.context.with_permissions(RightsAge::Checked, admitted.timeouts, attempt).await?;
+        let granted = self.context.retry(RightsAge::Checked, admitted.timeouts, &mut NoMemoryRetry, attempt).await?;
         admitted.finish();
         Ok(Response::new(granted))
     }
@@ -147,7 +148,7 @@ impl Lease for LeaseService {
         let class = if request.get_ref().keys { CallClass::Scan } else { CallClass::Get };
         let admitted = self.context.admit(&mut request, CallDemand::of(class)).await?;
         let attempt = |call: RequestContext| self.try_time_to_live(&request, call.reporting_lost_regions());
-        let response = self.context.with_permissions(RightsAge::Checked, admitted.timeouts, attempt).await?;
+        let response = self.context.retry(RightsAge::Checked, admitted.timeouts, &mut NoMemoryRetry, attempt).await?;
         admitted.finish();
         Ok(Response::new(response))
     }

@@ -43,6 +43,7 @@ use crate::audit::AuditContext;
 use crate::auth::{AllowedRequest, Caller, RightsAge, UserCredentials};
 use crate::change::ClientChange;
 use crate::context::ProxyContext;
+use crate::context::retry::NoMemoryRetry;
 use crate::kv::{range, txn};
 use crate::lease::{self, grant};
 use crate::watch::{EventSource, SubscriptionId, SubscriptionSpec};
@@ -130,9 +131,20 @@ impl RecipeContext {
         let _charge = self.context.budget().take_for_write(size, self.step(by).deadline()).await?;
         drop(received);
         self.authorize(RequiredPermissions::txn(&request), by).await?;
-        let call = self.step(by);
-        let permit = self.context.may_change(ClientChange::RecipeTxn(&request, &by.audit), call.timeouts).await?;
-        let result = txn::txn(&self.context, request, call).await;
+        self.send_txn(&request, rejection, &by.audit, self.step(by).timeouts).await
+    }
+
+    /// Sends a transaction that is authorised, or needs no permission.
+    async fn send_txn(
+        &self,
+        request: &TxnRequest,
+        rejection: Option<&str>,
+        audit: &AuditContext,
+        timeouts: Timeouts,
+    ) -> Result<TxnResponse, Status> {
+        let permit = self.context.may_change(ClientChange::RecipeTxn(request, audit), timeouts).await?;
+        let attempt = |call| txn::txn(&self.context, request.clone(), call);
+        let result = Box::pin(self.context.retry(RightsAge::Newest, timeouts, &mut NoMemoryRetry, attempt)).await;
         permit.end_recipe_txn(&result, rejection);
         result
     }

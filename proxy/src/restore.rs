@@ -648,7 +648,10 @@ mod tests {
             taken.push(request);
             let refuse = |reason| region_response::Result::Refusal(Refusal { reason: Some(reason) });
             let result = match taken.len() {
-                1 => refuse(refusal::Reason::Unknown(Unknown { why: "it leads no more".to_owned() })),
+                1 => refuse(refusal::Reason::Unknown(Unknown {
+                    why: "it leads no more".to_owned(),
+                    ..Default::default()
+                })),
                 _ if self.halves.is_empty() => region_response::Result::Restore(RestoreResponse {}),
                 _ => refuse(refusal::Reason::EpochMismatch(EpochMismatch { current: self.halves.clone() })),
             };

@@ -34,7 +34,6 @@ use std::task::{Context, Poll};
 use braid_common::budget::{MemoryBudget, WRITE_COPIES};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeResponse;
-use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
 use braid_proto::service::BoxFuture;
 use braid_proto::span::txn_writes;
@@ -76,29 +75,23 @@ impl From<EtcdError> for TxnAttemptError {
     }
 }
 
-/// Runs `request` over all regions that it touches.
+/// Runs `request` over all regions that it touches. Call this only within `ProxyContext::retry`, which begins a write again after it has
+/// waited for a large delete.
 ///
 /// # Errors
 /// The request fails with the error that etcd would return.
 pub async fn run(
     context: &Arc<ProxyContext>,
     request: EvalRequest,
-    mut call: RequestContext,
+    call: RequestContext,
 ) -> Result<region_response::Result, Status> {
     if matches!(&request, EvalRequest::Txn(txn) if !txn_writes(txn)) {
-        // It takes no locks, so it can end with its client.
+        // A read takes no locks, so it can end with its client.
         return Box::pin(attempts(context, &request, call.reporting_lost_regions())).await;
     }
-    let request = Arc::new(request);
-    loop {
-        // Also the first time: a region may have let it wait for a large delete, before it found it too large.
-        call.timeouts = call.timeouts.prolonged();
-        match DetachableTxn::begin(context, &request, call.reporting_large_deletes())?.await {
-            // Nothing has happened. The region says so only every few seconds, which is the pause.
-            Err(status) if status.message() == LARGE_DELETE_RUNNING => {}
-            ended => return ended,
-        }
-    }
+    // A region may have let the request wait for a large delete, before it found the request too large.
+    let call = call.with_timeouts(call.timeouts.prolonged()).reporting_large_deletes();
+    DetachableTxn::begin(context, &Arc::new(request), call)?.await
 }
 
 /// A transaction that runs in its client's call, where it shares wake-ups and frames with the connection's other requests. If the call ends
@@ -116,7 +109,7 @@ impl<'a> DetachableTxn<'a> {
         request: &'a Arc<EvalRequest>,
         call: RequestContext,
     ) -> Result<Self, Status> {
-        // Counted in addition to its request, which ends when the client disconnects, while this goes on.
+        // The transaction is counted in addition to its call, because the transaction goes on after its client has disconnected.
         let ticket = context.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
         let (own_context, own_request) = (Arc::clone(context), Arc::clone(request));
         let work = async move {

@@ -398,7 +398,9 @@ fn no_space_response(command: &Command, shortage: Shortage) -> Option<RegionResp
     }
     (shortage == Shortage::Deletes && matches!(command, Command::Evaluate(_) | Command::Lock(_))).then(|| {
         let what = "deletes are waiting for disk space: compact to the latest revision".to_owned();
-        refusal(pb::Refusal { reason: Some(pb::refusal::Reason::Busy(pb::Busy { what, retry_after_ms: 1_000 })) })
+        refusal(pb::Refusal {
+            reason: Some(pb::refusal::Reason::Busy(pb::Busy { what, retry_after_ms: 1_000, ..Default::default() })),
+        })
     })
 }
 

@@ -112,7 +112,7 @@ fn rejection(region: &RegionPeer, first: i64, is_late: bool) -> Option<BoxFuture
 }
 
 fn restore_error(message: String) -> RegionResponse {
-    let error = EtcdError { code: Code::FailedPrecondition as i32, message };
+    let error = EtcdError { code: Code::FailedPrecondition as i32, message, ..Default::default() };
     RegionResponse { result: Some(region_response::Result::Error(error)), phases: None }
 }
 

@@ -457,7 +457,11 @@ pub fn throttled(
         ThrottleDecision::Later(wait) => {
             let what = "this store is waiting for RocksDB compaction".to_owned();
             ready(refusal(Refusal {
-                reason: Some(Reason::Busy(Busy { what, retry_after_ms: wait.as_millis() as u32 })),
+                reason: Some(Reason::Busy(Busy {
+                    what,
+                    retry_after_ms: wait.as_millis() as u32,
+                    ..Default::default()
+                })),
             }))
         }
     }

@@ -36,7 +36,9 @@ use braid_placement_client::RevisionClient;
 use braid_proto::frozen_text::TOO_MANY_FOLLOWS;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Follow as FollowOrder, Left, Refusal, WatchFeed, WatchOrder, refusal, watch_order};
+use braid_proto::pb::{
+    Follow as FollowOrder, Left, Refusal, RefusalCause, WatchFeed, WatchOrder, refusal, watch_order,
+};
 use braid_store_core::pipeline::{busy, not_found};
 use futures::stream::{self, BoxStream};
 use parking_lot::Mutex;
@@ -316,7 +318,7 @@ fn subscribe(connection: &FeedConnection, order: FollowOrder) -> Result<(), BadF
         return Ok(());
     }
     let Some(charge) = connection.pay_for(&order) else {
-        left(Some(busy(TOO_MANY_FOLLOWS)), 0);
+        left(Some(Refusal::busy(RefusalCause::WatchLimit, TOO_MANY_FOLLOWS)), 0);
         return Ok(());
     };
     let subscription = Arc::new(RangeSubscription {

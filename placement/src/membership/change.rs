@@ -70,7 +70,11 @@ impl From<CommitError> for MemberListChangeError {
 }
 
 fn rejected(why: String) -> MemberListChangeError {
-    MemberListChangeError::Judged(EtcdError { code: Code::FailedPrecondition.into(), message: format!("braid: {why}") })
+    MemberListChangeError::Judged(EtcdError {
+        code: Code::FailedPrecondition.into(),
+        message: format!("braid: {why}"),
+        ..Default::default()
+    })
 }
 
 /// Does what a client requests. Returns the id of a new member, otherwise 0.
@@ -337,7 +341,7 @@ async fn remove(
                     "braid: {name} is being removed, and is waiting: {why}. It leaves as soon as it is no longer needed; `braid admin \
                      member cancel-removal {id:016x}` keeps it"
                 );
-                MemberListChangeError::Judged(EtcdError { code: Code::Unavailable.into(), message })
+                MemberListChangeError::Judged(EtcdError { code: Code::Unavailable.into(), message, ..Default::default() })
             },
             |()| error::TIMEOUT.into(),
         )),

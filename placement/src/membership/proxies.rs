@@ -205,7 +205,7 @@ async fn list(context: &PlacementContext, term: Term, proxy: ProxyMember, gone: 
 /// # Errors
 /// The error for the client.
 pub async fn remove(context: &PlacementContext, term: Term, id: u64) -> Result<(), EtcdError> {
-    let refused = |code: Code, message: String| EtcdError { code: code.into(), message };
+    let refused = |code: Code, message: String| EtcdError { code: code.into(), message, ..Default::default() };
     let Some(proxy) = context.replica.read(|state| state.proxy(id).cloned()) else {
         return Err(error::MEMBER_NOT_FOUND.into());
     };

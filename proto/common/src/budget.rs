@@ -33,7 +33,7 @@ use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::frozen_text::{MEMORY_IN_USE, NO_MEMORY};
 use braid_proto::limits_reached;
-use braid_proto::pb::{ClientBound, EtcdError, region_response};
+use braid_proto::pb::{ClientBound, EtcdError, RefusalCause, region_response};
 pub use braid_proto::range::{KEY_BYTES, kv_bytes};
 use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -241,22 +241,22 @@ impl MemoryBudget {
     /// Counts a refusal, and returns the error for the client. etcd's clients repeat a request only after UNAVAILABLE.
     pub fn rejection(&self) -> EtcdError {
         limits_reached::reached(ClientBound::Memory);
-        self.error("")
+        self.error(RefusalCause::MemoryLimit, "")
     }
 
     /// A refusal that may not last. It is not counted, because the proxy may still repeat the request.
     pub fn shortage(&self) -> EtcdError {
-        self.error(MEMORY_IN_USE)
+        self.error(RefusalCause::MemoryInUse, MEMORY_IN_USE)
     }
 
-    fn error(&self, cause: &str) -> EtcdError {
+    fn error(&self, cause: RefusalCause, why: &str) -> EtcdError {
         let less = if self.total() < self.0.total_max { ", or less while its heap is nearly full, as now" } else { "" };
         let message = format!(
-            "{NO_MEMORY}{cause}: the server's limit for all requests is {} MiB{less}. Read with a limit, in pages or with \
+            "{NO_MEMORY}{why}: the server's limit for all requests is {} MiB{less}. Read with a limit, in pages or with \
              RangeStream; send fewer large requests at once; or give the server more memory",
             self.limit() >> 20
         );
-        EtcdError { code: Code::ResourceExhausted as i32, message }
+        EtcdError { code: Code::ResourceExhausted as i32, message, cause: cause.into() }
     }
 
     /// How much all may hold if a request of this size is to get its part.
@@ -387,12 +387,12 @@ pub async fn wait_in(
     timeout_at(deadline, room).await.ok().filter(|_| Instant::now() < deadline)
 }
 
-/// Whether `status` is a [`MemoryBudget::rejection`], of this process or another.
+/// Whether the `status` that a client has received is a [`MemoryBudget::rejection`]. Servers use [`RefusalCause::of`] instead.
 pub fn is_rejection(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted && status.message().starts_with(NO_MEMORY)
 }
 
-/// Whether `status` is a [`MemoryBudget::shortage`]. That is also a refusal.
+/// Whether the `status` that a client has received is a [`MemoryBudget::shortage`]. A shortage is also a rejection.
 pub fn is_shortage(status: &Status) -> bool {
     is_rejection(status) && status.message()[NO_MEMORY.len()..].starts_with(MEMORY_IN_USE)
 }

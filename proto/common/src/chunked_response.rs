@@ -338,7 +338,11 @@ mod tests {
         let empty = Done::ResponsePut(PutResponse::default());
         let txn = region_response::Result::Txn(txn(vec![Done::ResponseRange(range(700, 1_000)), empty, nested]));
         check(txn.clone(), 5..=7);
-        let error = region_response::Result::Error(EtcdError { code: 1, message: "x".repeat(2 * PIECE_BYTES) });
+        let error = region_response::Result::Error(EtcdError {
+            code: 1,
+            message: "x".repeat(2 * PIECE_BYTES),
+            ..Default::default()
+        });
         check(error.clone(), 3..=3);
         let responses = [Some(txn), None, Some(error)].map(|result| RegionResponse { result, phases: None }).into();
         check(region_response::Result::Together(TogetherResponse { responses }), 7..=9);

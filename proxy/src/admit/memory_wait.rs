@@ -1,22 +1,24 @@
-//! How a call waits for memory after it has begun: its attempt fails with a [shortage](is_shortage) and releases what it has collected,
-//! and the proxy repeats it. Stores never wait for memory, because the other parts of a request would keep theirs meanwhile.
+//! How a call waits for memory after it has begun: the attempt fails with a shortage and releases what it has collected,
+//! and `context::retry` begins the call again. Stores never wait for memory, because the other parts of a request would keep theirs meanwhile.
 //!
 //! Ranges and read-only transactions also take turns (`kv::read_retry`). Writes do not: each would have to wait for the commit of the one before.
 
-use braid_common::budget::{MemoryCharge, Overhead, WRITE_COPIES, is_rejection, is_shortage, kv_bytes};
+use braid_common::budget::{MemoryCharge, Overhead, WRITE_COPIES, kv_bytes};
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::limits_reached;
-use braid_proto::pb::ClientBound;
+use braid_proto::pb::{ClientBound, RefusalCause};
 use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
 use braid_store_client::trace::{self, RequestPhase};
 use braid_world::backoff::Backoff;
 use braid_world::world;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use crate::context::ProxyContext;
+use crate::context::retry::MemoryRetry;
 
 const BACKOFF: Backoff = Backoff::from_millis(20, 320);
 
@@ -24,6 +26,7 @@ const BACKOFF: Backoff = Backoff::from_millis(20, 320);
 pub struct RequestMemory {
     bytes: usize,
     charges: [MemoryCharge; 2],
+    pauses: MemoryWait,
 }
 
 /// The pauses between the attempts of one call.
@@ -47,30 +50,25 @@ impl RequestMemory {
         if bytes * WRITE_COPIES > budget.limit() / 2 {
             budget.resize_anyway(&mut charge, budget.limit() / 2);
         }
-        Ok(Self { bytes, charges: [share, charge] })
+        Ok(Self { bytes, charges: [share, charge], pauses: MemoryWait::default() })
     }
+}
 
-    /// Repeats a write while it ends with a shortage, which means that it had no effect. Between attempts, the request counts as queued.
-    ///
-    /// # Errors
-    /// The error of the last attempt.
-    pub async fn write<T, Attempt: Future<Output = Result<T, Status>>>(
-        &mut self,
-        context: &ProxyContext,
+/// A write counts as queued between its attempts.
+impl<T> MemoryRetry<T> for RequestMemory {
+    fn wait<'a>(
+        &'a mut self,
+        context: &'a ProxyContext,
+        shortage: Status,
         timeouts: Timeouts,
-        attempt: impl Fn() -> Attempt,
-    ) -> Result<T, Status> {
-        let mut wait = MemoryWait::default();
-        loop {
-            let shortage = match attempt().await {
-                Err(status) if is_shortage(&status) => status,
-                answer => return answer,
-            };
+    ) -> BoxFuture<'a, Result<Timeouts, Status>> {
+        Box::pin(async move {
             let _queued = context.budget().take_overhead_anyway(Overhead::Message, self.bytes);
             drop(std::mem::take(&mut self.charges));
-            wait.after(shortage, timeouts.deadline).await?;
-            *self = Self::take(context, self.bytes, timeouts.deadline).await?;
-        }
+            self.pauses.after(shortage, timeouts.deadline).await?;
+            self.charges = Self::take(context, self.bytes, timeouts.deadline).await?.charges;
+            Ok(timeouts)
+        })
     }
 }
 
@@ -80,7 +78,7 @@ impl MemoryWait {
     /// # Errors
     /// `status`, if it is no shortage, or if `deadline` is too near for another attempt.
     pub async fn after(&mut self, status: Status, deadline: Instant) -> Result<(), Status> {
-        if !is_shortage(&status) {
+        if RefusalCause::of(&status) != RefusalCause::MemoryInUse {
             return Err(status);
         }
         let pause = BACKOFF.after(self.attempts);
@@ -105,7 +103,7 @@ pub async fn refuse_if_too_large(
     mut parts: BoxStream<'_, Result<RangeResponse, Status>>,
     call: RequestContext,
 ) -> Status {
-    if !is_shortage(&status) {
+    if RefusalCause::of(&status) != RefusalCause::MemoryInUse {
         return status;
     }
     let Ok(_measuring) = context.measuring.try_lock() else { return status };
@@ -120,7 +118,7 @@ pub async fn refuse_if_too_large(
     while budget.fits_alone(bytes) {
         match timeout_at(until, parts.next()).await {
             Ok(Some(Ok(part))) => bytes += part.kvs.iter().map(kv_bytes).sum::<usize>(),
-            Ok(Some(Err(refusal))) if is_rejection(&refusal) => return refusal,
+            Ok(Some(Err(refusal))) if RefusalCause::of(&refusal).is_memory() => return refusal,
             _ => return status,
         }
     }

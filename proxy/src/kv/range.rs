@@ -14,12 +14,11 @@
 
 use std::sync::Arc;
 
-use braid_common::budget;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
-use braid_proto::pb::{ReadRequest, region_request, region_response};
+use braid_proto::pb::{ReadRequest, RefusalCause, region_request, region_response};
 use braid_proto::range::{ends_early, for_each_region, has_filters, merge};
 use braid_proto::validate;
 use braid_world::sabotage;
@@ -96,7 +95,7 @@ pub async fn range(
     {
         match response.result {
             Some(region_response::Result::Range(response)) => return Ok(response),
-            Some(region_response::Result::Error(error)) if budget::is_rejection(&error.clone().into()) => {
+            Some(region_response::Result::Error(error)) if RefusalCause::of(&error.clone().into()).is_memory() => {
                 return Err(error.into());
             }
             _ => {}

@@ -15,12 +15,12 @@
 
 use std::sync::Arc;
 
-use braid_common::budget;
 use braid_common::chunked_response::RangeResponseParts;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use braid_proto::key::KeyRange;
+use braid_proto::pb::RefusalCause;
 use braid_proto::range::has_filters;
 use braid_proto::validate;
 use futures::StreamExt;
@@ -164,7 +164,7 @@ impl RangeStreamCursor {
             match next_keys(&self.context, request, &mut self.span, call).await {
                 Ok(mut next) => kvs.append(&mut next),
                 // These keys may be much larger than those before.
-                Err(status) if budget::is_rejection(&status) && wanted > 1 => {
+                Err(status) if RefusalCause::of(&status).is_memory() && wanted > 1 => {
                     wanted = (wanted / SHRINK).max(1);
                     self.chunk = wanted;
                 }

@@ -38,7 +38,8 @@ use super::keep_alive_auth::KeepAliveCaller;
 use super::{call_lease_region, inline_lease_key};
 use crate::auth::RightsAge;
 use crate::context::ProxyContext;
-use crate::context::permissions::is_denial;
+use crate::context::retry::NoMemoryRetry;
+use crate::context::retry::is_denial;
 use crate::store_response::unexpected;
 use queues::{RenewalQuery, RenewalQueues};
 
@@ -86,13 +87,13 @@ async fn send_query(context: Arc<ProxyContext>, caller: Arc<KeepAliveCaller>, qu
     match question {
         RenewalQuery::Batch(region, ids) => {
             let attempt = |call: RequestContext| renew_batch(&context, &caller, &ids, call.giving_up_after(timeout));
-            let response = context.with_permissions(RightsAge::Checked, timeouts, attempt).await;
+            let response = context.retry(RightsAge::Checked, timeouts, &mut NoMemoryRetry, attempt).await;
             let response = response.map_err(CallError::Failed).and_then(|kept| kept.ok_or(CallError::Spread));
             RenewalResult::Batch(region, ids, response)
         }
         RenewalQuery::Single(id) => {
             let attempt = |call: RequestContext| renew(&context, &caller, id, call.giving_up_after(timeout));
-            RenewalResult::Single(id, context.with_permissions(RightsAge::Checked, timeouts, attempt).await)
+            RenewalResult::Single(id, context.retry(RightsAge::Checked, timeouts, &mut NoMemoryRetry, attempt).await)
         }
     }
 }

@@ -25,10 +25,10 @@ use std::time::Duration;
 use braid_auth::Access;
 use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{KeepLeaseRequest, LeaseRange, region_request};
+use braid_proto::pb::{KeepLeaseRequest, LeaseRange, RefusalCause, region_request};
 use braid_store_client::RequestContext;
 use braid_store_client::deadline::Timeouts;
-use braid_store_client::read_revision::{self, is_outdated_auth};
+use braid_store_client::read_revision;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
@@ -40,6 +40,7 @@ use tonic::{Code, Status};
 use super::keep_alive::given_up;
 use crate::auth::{RightsAge, UserCredentials};
 use crate::context::ProxyContext;
+use crate::context::retry::NoMemoryRetry;
 
 /// The target of this module's log lines, by which `--log-level` can select them.
 const LOG_TARGET: &str = "braid_proxy::auth::keep_alive";
@@ -108,7 +109,11 @@ impl KeepAliveCaller {
             never = hold(&self.context, id, call) => match never {},
         };
         match checked {
-            Err(why) if why.code() == Code::PermissionDenied || is_outdated_auth(&why) => Err(why),
+            Err(why)
+                if why.code() == Code::PermissionDenied || RefusalCause::of(&why) == RefusalCause::OutdatedAuth =>
+            {
+                Err(why)
+            }
             checked => Ok(checked.map(|()| version)),
         }
     }
@@ -256,7 +261,7 @@ async fn check_lease(caller: Arc<KeepAliveCaller>, id: i64) -> CheckResult {
     // The time limit is for each page of the lease's keys.
     let timeouts = Timeouts::within(caller.context.config.request_timeout).reading(&MetadataMap::new());
     let attempt = |call| caller.check(id, call);
-    let found = match caller.context.with_permissions(RightsAge::Checked, timeouts, attempt).await {
+    let found = match caller.context.retry(RightsAge::Checked, timeouts, &mut NoMemoryRetry, attempt).await {
         Ok(checked) => checked.map_err(LeaseCheckError::Open),
         Err(why) => Err(LeaseCheckError::Final(why)),
     };

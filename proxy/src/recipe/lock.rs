@@ -6,14 +6,15 @@ use braid_auth::RequiredPermissions;
 use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
 use braid_proto::etcd::v3lockpb::lock_server::Lock;
 use braid_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use braid_store_client::RequestContext;
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use super::waiter::QueueWaiter;
 use super::{RecipeCaller, RecipeContext};
 use crate::audit;
+use crate::auth::RightsAge;
 use crate::change::ClientChange;
+use crate::context::retry::NoMemoryRetry;
 use crate::kv::delete_range;
 use crate::request_recorder::annotate;
 
@@ -39,8 +40,8 @@ impl Lock for LockService {
         let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
         self.0.authorize(RequiredPermissions::delete_range(&delete), &by).await?;
         let _changing = self.0.context.may_change(ClientChange::DeleteRange(&delete), timeouts).await?;
-        let response =
-            delete_range::delete_range(&self.0.context, delete, RequestContext::authorized(timeouts, None)).await?;
+        let attempt = |call| delete_range::delete_range(&self.0.context, delete.clone(), call);
+        let response = Box::pin(self.0.context.retry(RightsAge::Newest, timeouts, &mut NoMemoryRetry, attempt)).await?;
         audit::written(response.header.as_ref());
         Ok(Response::new(UnlockResponse { header: self.0.context.complete_header(response.header) }))
     }

@@ -13,16 +13,14 @@ use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, ResponseHeader, TxnRequest, request_op,
 };
 use braid_proto::pb::ClientBound;
-use braid_store_client::RequestContext;
+use braid_store_client::deadline::Timeouts;
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use tonic::Status;
 
 use super::{RecipeCaller, RecipeContext, created_at, first, found, get, op, own_key, prefix};
 use crate::audit::{self, AuditContext};
-use crate::change::ClientChange;
 use crate::in_flight::too_many;
-use crate::kv::txn;
 
 pub struct QueueWaiter {
     recipes: Arc<RecipeContext>,
@@ -180,13 +178,7 @@ impl Drop for WithdrawGuard {
 }
 
 async fn take_back(recipes: &RecipeContext, request: TxnRequest, audit: &AuditContext) {
-    let call = RequestContext::internal(recipes.context.config.request_timeout);
-    let taken = async {
-        let permit = recipes.context.may_change(ClientChange::RecipeTxn(&request, audit), call.timeouts).await?;
-        let result = txn::txn(&recipes.context, request, call).await;
-        permit.end_recipe_txn(&result, None);
-        result
-    };
+    let taken = recipes.send_txn(&request, None, audit, Timeouts::within(recipes.context.config.request_timeout));
     if let Err(why) = taken.await {
         tracing::debug!(%why, "cannot delete the key of a disconnected client; it will expire with its lease");
     }

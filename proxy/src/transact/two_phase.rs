@@ -15,7 +15,7 @@ use braid_proto::etcd::etcdserverpb::{
     Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Change, TxnShare, region_request, region_response};
+use braid_proto::pb::{Change, RefusalCause, TxnShare, region_request, region_response};
 use braid_store_client::RequestContext;
 use braid_store_client::locks::{DecideError, GrantedLock, TxnLocks};
 use braid_store_client::read_revision::{self, ReadBound};
@@ -455,7 +455,7 @@ async fn complete_unchanged(
 
 /// The error for a transaction that was committed, but whose ranges could not be read. Its code leaves the outcome open.
 pub fn committed_but_unread(revision: i64, why: &Status) -> Status {
-    if budget::is_rejection(why) {
+    if RefusalCause::of(why).is_memory() {
         return Status::unknown(format!(
             "braid: the transaction committed at revision {revision}, but there is not enough memory for its ranges. \
              Read them with a limit, in pages or with RangeStream"

@@ -5,9 +5,8 @@ use std::time::Duration;
 use braid_common::budget::is_rejection;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
-use braid_proto::frozen_text::{CONNECTION_LOST, WAITING_FOR_MEMORY};
 use braid_proto::pb::refusal::Reason;
-use braid_proto::pb::{Busy, DiskFull, EpochMismatch, NotLeader, Peer, TimedOut, Unknown};
+use braid_proto::pb::{Busy, DiskFull, EpochMismatch, NotLeader, Peer, RefusalCause, TimedOut, Unknown};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -25,7 +24,7 @@ async fn warm() -> (Cluster, Client) {
 }
 
 fn unknown() -> Reason {
-    Reason::Unknown(Unknown { why: "the peer is gone".into() })
+    Reason::Unknown(Unknown { why: "the peer is gone".into(), ..Default::default() })
 }
 
 #[tokio::test]
@@ -107,7 +106,8 @@ async fn a_region_that_moved_away_is_found_through_placement() {
 #[tokio::test]
 async fn busy_and_timed_out_are_asked_again_at_the_same_store_unless_another_one_leads() {
     let (cluster, mut client) = warm().await;
-    let busy = || StoreBehaviour::Refuse(Reason::Busy(Busy { what: "split".into(), retry_after_ms: 1 }));
+    let busy =
+        || StoreBehaviour::Refuse(Reason::Busy(Busy { what: "split".into(), retry_after_ms: 1, ..Default::default() }));
     for _ in 0..3 {
         cluster.world.script(1, busy());
     }
@@ -134,7 +134,7 @@ async fn a_write_with_an_unknown_outcome_is_never_repeated() {
     let before = cluster.world.bound().0;
     cluster.world.script(1, StoreBehaviour::DoAndRefuse(unknown()));
     fails_as(client.put("k", "1").await, error::TIMEOUT_LEADER_FAIL);
-    let lost = Reason::Unknown(Unknown { why: CONNECTION_LOST.into() });
+    let lost = Reason::Unknown(Unknown::connection_lost());
     cluster.world.script(1, StoreBehaviour::DoAndRefuse(lost));
     fails_as(client.put("k", "2").await, error::TIMEOUT_CONNECTION_LOST);
     cluster.world.script(1, StoreBehaviour::DoAndRefuse(unknown()));
@@ -324,7 +324,11 @@ async fn many_requests_for_an_unknown_key_ask_placement_once() {
 }
 
 fn no_memory() -> StoreBehaviour {
-    StoreBehaviour::Refuse(Reason::Busy(Busy { what: WAITING_FOR_MEMORY.into(), retry_after_ms: 20 }))
+    StoreBehaviour::Refuse(Reason::Busy(Busy {
+        what: String::new(),
+        retry_after_ms: 20,
+        cause: RefusalCause::MemoryInUse.into(),
+    }))
 }
 
 #[tokio::test]

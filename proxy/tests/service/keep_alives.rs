@@ -261,7 +261,7 @@ async fn keep_alives_follow_their_region() {
     stream.ask(1);
     assert_eq!(stream.kept().await, (1, 10));
     // Renewing twice does no harm, so an unknown outcome is not the end.
-    let unknown = Reason::Unknown(Unknown { why: "gone".to_owned() });
+    let unknown = Reason::Unknown(Unknown { why: "gone".to_owned(), ..Default::default() });
     cluster.world.script(3, StoreBehaviour::DoAndRefuse(unknown));
     cluster.world.script(1, StoreBehaviour::Refuse(Reason::NotLeader(NotLeader { leader: None })));
     stream.ask(1);
@@ -285,7 +285,11 @@ async fn a_stream_without_a_living_lease_ends_with_the_error() {
 
     let failure = || {
         let message = error::LEADER_CHANGED.message.to_owned();
-        StoreBehaviour::Answer(region_response::Result::Error(EtcdError { code: Code::Unavailable as i32, message }))
+        StoreBehaviour::Answer(region_response::Result::Error(EtcdError {
+            code: Code::Unavailable as i32,
+            message,
+            ..Default::default()
+        }))
     };
     let mut stream = KeepAlive::open(&cluster).await;
     cluster.world.script(1, failure());

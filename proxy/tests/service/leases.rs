@@ -34,7 +34,7 @@ async fn time_to_live(client: &mut LeaseClient<Channel>, id: i64, keys: bool) ->
 }
 
 fn unknown() -> Reason {
-    Reason::Unknown(Unknown { why: "gone".to_owned() })
+    Reason::Unknown(Unknown { why: "gone".to_owned(), ..Default::default() })
 }
 
 #[tokio::test]

@@ -8,9 +8,8 @@ use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::pb::refusal::Reason;
-use braid_proto::pb::{Busy, LockResponse, Unknown, region_response};
+use braid_proto::pb::{Busy, LockResponse, RefusalCause, Unknown, region_response};
 use tokio::sync::oneshot;
 use tonic::Code;
 
@@ -209,9 +208,14 @@ async fn a_conflict_gives_up_the_locks_behind_it_and_waits_in_key_order() {
 async fn a_transaction_that_was_given_up_meanwhile_begins_again() {
     let cluster = Cluster::local(&["h"]).await;
     let mut client = cluster.client().await;
-    cluster
-        .world
-        .script(1, StoreBehaviour::DoAndRefuse(Reason::Busy(Busy { what: "full".to_owned(), retry_after_ms: 1 })));
+    cluster.world.script(
+        1,
+        StoreBehaviour::DoAndRefuse(Reason::Busy(Busy {
+            what: "full".to_owned(),
+            retry_after_ms: 1,
+            ..Default::default()
+        })),
+    );
     let spread = || TxnRequest { success: vec![put_op("a", "1"), put_op("x", "1")], ..Default::default() };
     // The rejected lock was taken all the same, and its copy finds it in the way: the attempt is given up and made again.
     let answer = client.txn(spread()).await.expect("served");
@@ -249,8 +253,22 @@ async fn reads_under_lost_locks_are_not_returned() {
 async fn a_transaction_begins_again_if_nobody_knows_whether_it_has_a_lock() {
     let cluster = Cluster::local(&["h"]).await;
     let mut client = cluster.client().await;
-    for (why, happened) in [("gone", 2), (CONNECTION_LOST, 3)] {
-        cluster.world.script(1, StoreBehaviour::DoAndRefuse(Reason::Unknown(Unknown { why: why.to_owned() })));
+    for (why, happened) in [(Unknown::default(), 2), (Unknown::connection_lost(), 3)] {
+        cluster.world.script(1, StoreBehaviour::DoAndRefuse(Reason::Unknown(why)));
+        let spread = TxnRequest { success: vec![put_op("a", "1"), put_op("x", "1")], ..Default::default() };
+        let answer = client.txn(spread).await.expect("served");
+        assert_eq!(revision(&answer.header), happened);
+    }
+    assert_eq!(cluster.world.bound().0, 3, "each has happened once");
+}
+
+#[tokio::test]
+async fn a_transaction_begins_again_after_refusals_whose_causes_have_no_text() {
+    let cluster = Cluster::local(&["h"]).await;
+    let mut client = cluster.client().await;
+    let busy = |cause| Reason::Busy(Busy { cause, ..Busy::default() });
+    for (cause, happened) in [(RefusalCause::LargeDelete, 2), (RefusalCause::MemoryInUse, 3)] {
+        cluster.world.script(1, StoreBehaviour::Refuse(busy(cause.into())));
         let spread = TxnRequest { success: vec![put_op("a", "1"), put_op("x", "1")], ..Default::default() };
         let answer = client.txn(spread).await.expect("served");
         assert_eq!(revision(&answer.header), happened);
@@ -285,7 +303,11 @@ async fn a_transaction_succeeds_on_a_very_slow_store() {
 async fn an_unknown_decision_is_told_and_never_made_again() {
     let cluster = Cluster::local(&["h"]).await;
     let mut client = cluster.client().await;
-    cluster.world.script_after(1, 1, StoreBehaviour::DoAndRefuse(Reason::Unknown(Unknown { why: "gone".to_owned() })));
+    cluster.world.script_after(
+        1,
+        1,
+        StoreBehaviour::DoAndRefuse(Reason::Unknown(Unknown { why: "gone".to_owned(), ..Default::default() })),
+    );
     let spread = TxnRequest { success: vec![put_op("a", "1"), put_op("x", "1")], ..Default::default() };
     fails_as(client.txn(spread).await, error::TIMEOUT_LEADER_FAIL);
     // The primary's lock is released in the background. The other one must stay for its share.

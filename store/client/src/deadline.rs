@@ -105,7 +105,8 @@ impl Timeouts {
 
     /// Gives the request all its time again, as far as the client waits. Call this when the awaited work has advanced.
     pub fn prolonged(self) -> Self {
-        let more = self.step_ms.saturating_sub(self.left_ms()).min(self.spare_ms);
+        let overdue_ms = millis(batch::now().saturating_duration_since(self.deadline));
+        let more = self.step_ms.saturating_add(overdue_ms).saturating_sub(self.left_ms()).min(self.spare_ms);
         let deadline = self.deadline + Duration::from_millis(more.into());
         Self { deadline, spare_ms: self.spare_ms - more, ..self }
     }
@@ -249,6 +250,14 @@ mod tests {
             tokio::time::advance(Duration::from_secs(5)).await;
         }
         assert_eq!(timeouts.deadline, end);
+    }
+
+    /// A step may have prolonged only its own copy while it waited.
+    #[tokio::test(start_paused = true)]
+    async fn a_long_overdue_request_is_prolonged_from_now() {
+        let timeouts = Timeouts::of(&MetadataMap::new(), REQUEST_TIMEOUT);
+        tokio::time::advance(5 * REQUEST_TIMEOUT).await;
+        assert!(timeouts.prolonged().left_ms() >= millis(REQUEST_TIMEOUT) - 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::etcd::etcdserverpb::{Compare, TxnResponse, response_op::Response};
-use braid_proto::frozen_text;
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     DecideRequest, DecideResponse, HoldRequest, LastAgent, LockRange, LockRead, LockRequest, LockResponse, LockToken,
-    LockedData, OutcomeRequest, ReleaseRequest, TxnId, TxnShare, outcome_response, region_request, region_response,
+    LockedData, OutcomeRequest, RefusalCause, ReleaseRequest, TxnId, TxnShare, outcome_response, region_request,
+    region_response,
 };
 use braid_world::world;
 use bytes::Bytes;
@@ -245,7 +245,9 @@ impl TxnLocks {
             Ok(region_response::Result::Decide(_)) => DecideError::Over,
             Err(CallError::Spread | CallError::TooLarge) => DecideError::TooLarge,
             // The primary has not looked at the decision.
-            Ok(region_response::Result::Error(error)) if error.message == frozen_text::OUTDATED_AUTH => {
+            Ok(region_response::Result::Error(error))
+                if RefusalCause::of(&error.clone().into()) == RefusalCause::OutdatedAuth =>
+            {
                 DecideError::Answer(region_response::Result::Error(error))
             }
             Ok(other) => return Err(DecideError::Answer(other)),

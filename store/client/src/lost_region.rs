@@ -1,7 +1,7 @@
-//! The error for a request that needs a region that does not answer. It says which region that is, what it holds, and where it should be.
+//! The error for a request that needs a region that does not answer. The error names the region, its keys and its stores.
 //!
-//! It is not one of etcd's errors, and its code does not look like a temporary problem: etcd's clients repeat reads a hundred times after
-//! "unavailable", and their user sees nothing but a timeout.
+//! The error is not one of etcd's errors, and its code does not look like a temporary problem: etcd's clients repeat reads a hundred times
+//! after "unavailable", and their user sees nothing but a timeout.
 
 use std::fmt::{self, Write};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use braid_proto::frozen_text::REGION_UNRESPONSIVE;
 use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, TAG_LEASE, TAG_USER};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::route_table::Route;
 
@@ -22,15 +22,15 @@ pub fn lost(route: &Route, lasts: Duration) -> Status {
         let comma = if stores.is_empty() { "" } else { ", " };
         _ = write!(stores, "{comma}{}", StoreId(peer.store_id));
     }
-    Status::failed_precondition(format!(
+    RefusalCause::LostRegion.attach_to(Status::failed_precondition(format!(
         "{REGION_UNRESPONSIVE} {region} ({range}), which has not answered for {seconds:.1} s; its stores are \
          {stores}, and braid admin health says what is wrong with them"
-    ))
+    )))
 }
 
 /// Whether `status` comes from [`lost`].
 pub fn is_lost_region(status: &Status) -> bool {
-    status.code() == Code::FailedPrecondition && status.message().starts_with(REGION_UNRESPONSIVE)
+    RefusalCause::of(status) == RefusalCause::LostRegion
 }
 
 /// A range of internal keys, for people.
@@ -60,7 +60,7 @@ fn bound(f: &mut fmt::Formatter<'_>, internal: &[u8], unbounded: &str) -> fmt::R
 #[cfg(test)]
 mod tests {
     use braid_proto::key::{lease_key, user_key};
-    use braid_proto::pb::{Peer, Region};
+    use braid_proto::pb::{Peer, RefusalCause, Region};
 
     use super::*;
 

@@ -3,7 +3,8 @@
 
 use braid_placement_client::{ClientError, RevisionClient, RevisionRequestError};
 use braid_proto::error::{self, EtcdStatus};
-use braid_proto::frozen_text;
+use braid_proto::frozen_text::OUTDATED_AUTH;
+use braid_proto::pb::{EtcdError, RefusalCause};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
@@ -13,11 +14,13 @@ use crate::deadline::Timeouts;
 use crate::retry;
 use crate::trace::{self, RequestPhase};
 
-/// The error of a request that outdated permissions have authorised (rule A1). It has had no effect, and its proxy repeats it.
-pub const OUTDATED_AUTH: EtcdStatus = EtcdStatus { code: Code::Aborted, message: frozen_text::OUTDATED_AUTH };
-
-pub fn is_outdated_auth(status: &Status) -> bool {
-    status.code() == OUTDATED_AUTH.code && status.message() == OUTDATED_AUTH.message
+/// The error of a request that outdated permissions have authorised (rule A1). The request has had no effect, and its proxy repeats it.
+pub fn outdated_auth() -> EtcdError {
+    EtcdError {
+        code: Code::Aborted.into(),
+        message: OUTDATED_AUTH.to_owned(),
+        cause: RefusalCause::OutdatedAuth.into(),
+    }
 }
 
 /// The sequencer's answer to a request for a bound.
@@ -70,15 +73,15 @@ pub fn request(
 ///
 /// # Errors
 /// If the sequencer does not answer in time, or has newer permissions than those that have authorised the request.
-pub async fn take(numbers: &RevisionClient, call: RequestContext) -> Result<ReadBound, EtcdStatus> {
+pub async fn take(numbers: &RevisionClient, call: RequestContext) -> Result<ReadBound, Status> {
     let call = call.for_next_step();
     let _wait = trace::wait(RequestPhase::Number);
     let mut attempt = 0;
     loop {
         match try_request(numbers, call.timeouts.leader_deadline()).await {
-            Some(_) if call.is_auth_outdated(numbers.auth_version()) => return Err(OUTDATED_AUTH),
+            Some(_) if call.is_auth_outdated(numbers.auth_version()) => return Err(outdated_auth().into()),
             Some(bound) => return Ok(bound),
-            None if call.timeouts.is_leader_overdue() => return Err(no_leader(call.timeouts)),
+            None if call.timeouts.is_leader_overdue() => return Err(no_leader(call.timeouts).into()),
             None => {
                 let pause = tokio::time::sleep(retry::pause(attempt + 2));
                 _ = timeout_at(call.timeouts.leader_deadline(), pause).await;

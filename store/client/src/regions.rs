@@ -23,12 +23,12 @@ use braid_placement_client::{PlacementClient, RelayRoutes};
 use braid_proto::election_timing::plus_round_trips;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
-use braid_proto::frozen_text::{LARGE_DELETE_RUNNING, WAITING_FOR_MEMORY};
+use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
-    FrontierRequest, NotLeader, Peer, Refusal, Region, RegionNotFound, RegionRequest, RegionResponse, Saturation,
-    Store, refusal, region_request, region_response,
+    FrontierRequest, NotLeader, Peer, Refusal, RefusalCause, Region, RegionNotFound, RegionRequest, RegionResponse,
+    Saturation, Store, refusal, region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_world::batch;
@@ -212,18 +212,18 @@ impl RegionClient {
             if matches!(refusal.reason, Some(refusal::Reason::TimedOut(_))) {
                 self.spawn_leader_check(region_call.anchor, store);
             }
-            if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == LARGE_DELETE_RUNNING) {
+            if refusal.cause() == RefusalCause::LargeDelete {
                 if call.reports_large_deletes {
-                    return Err(CallError::Failed(Status::unavailable(LARGE_DELETE_RUNNING)));
+                    let status = RefusalCause::LargeDelete.attach_to(Status::unavailable(LARGE_DELETE_RUNNING));
+                    return Err(CallError::Failed(status));
                 }
                 call.timeouts = call.timeouts.prolonged();
                 if any_replica && call.timeouts.left_ms() < retry::DELETE_RANGE_REPORT_MS {
                     return Err(CallError::Failed(retry::delete_range_pending(route.region)));
                 }
             }
-            // A last agent's decision is small, and its caller has locks: it is repeated here.
-            if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == WAITING_FOR_MEMORY)
-                && !matches!(region_call.op, region_request::Op::Decide(_))
+            // A last agent's decision is small, and its caller has locks, so the decision is repeated here.
+            if refusal.cause() == RefusalCause::MemoryInUse && !matches!(region_call.op, region_request::Op::Decide(_))
             {
                 if call.reports_shortage {
                     return Ok(region_response::Result::Error(self.budget().shortage()));

@@ -20,9 +20,8 @@
 use std::time::Duration;
 
 use braid_proto::error::{self, EtcdStatus};
-use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{Refusal, Region, refusal::Reason};
+use braid_proto::pb::{Refusal, RefusalCause, Region, refusal::Reason};
 use braid_world::backoff::Backoff;
 use tonic::Status;
 
@@ -111,7 +110,7 @@ pub fn decide(kind: RetryClass, refusal: Refusal, attempt: u32) -> RetryDecision
         },
         (Some(Reason::TimedOut(_)), _) => again("timed_out", RouteUpdate::Nothing),
         (Some(Reason::DiskFull(_)), RetryClass::Write) => RetryDecision::Fail(error::NO_SPACE),
-        (Some(Reason::Unknown(unknown)), RetryClass::Write) if unknown.why == CONNECTION_LOST => {
+        (Some(Reason::Unknown(unknown)), RetryClass::Write) if unknown.cause() == RefusalCause::ConnectionLost => {
             RetryDecision::Fail(error::TIMEOUT_CONNECTION_LOST)
         }
         (Some(Reason::TooLarge(_)), _) => RetryDecision::TooLarge,

@@ -14,7 +14,6 @@ use braid_common::budget::MemoryBudget;
 use braid_common::pool::{Callee, PoolPeer};
 use braid_placement_client::RelayRoutes;
 use braid_proto::election_timing::plus_round_trips;
-use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
@@ -264,7 +263,7 @@ fn not_sent() -> RegionResponse {
 
 /// The request was sent, and its answer will not arrive.
 fn lost() -> RegionResponse {
-    refusal_of(refusal::Reason::Unknown(Unknown { why: CONNECTION_LOST.to_owned() }))
+    refusal_of(refusal::Reason::Unknown(Unknown::connection_lost()))
 }
 
 fn error_of(error: EtcdError) -> RegionResponse {

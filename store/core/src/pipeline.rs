@@ -83,7 +83,7 @@ pub use leases::{
 };
 use queue::QueuedCommand;
 use responses::reject;
-pub use responses::{busy, delete_in_progress, not_found, timed_out, unknown};
+pub use responses::{busy, delete_in_progress, memory_in_use, not_found, timed_out, unknown};
 use role::PipelineRole;
 pub use two_phase::{
     FINISHED_WAIT_MS, LOCKS_MAX, LastAgentTxn, ReadBlocker, STATUS_CHECK_TICKS, TxnOutcome, UNRESPONSIVE_TICKS_MAX,

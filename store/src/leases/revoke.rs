@@ -31,12 +31,11 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
-use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, prefix_end, strip_user, user_key};
 use braid_proto::pb::{
-    AttachedKeysRequest, AttachedKeysResponse, Change, ListedKeys, LockRange, LockRead, RangeDelete, TxnShare,
-    region_request, region_response,
+    AttachedKeysRequest, AttachedKeysResponse, Change, ListedKeys, LockRange, LockRead, RangeDelete, RefusalCause,
+    TxnShare, region_request, region_response,
 };
 use braid_proto::service::BoxFuture;
 use braid_store_client::RegionClient;
@@ -179,7 +178,7 @@ pub async fn delete_lease_keys(
         // A later call would have to find these out again, and might never get further.
         let has_learned = wide != was_wide || !long_lists.is_empty();
         // A wipe may take hours, and other leases need this one's turn.
-        let is_behind_wipe = why.message() == LARGE_DELETE_RUNNING && begun.elapsed() >= TURN_MAX;
+        let is_behind_wipe = RefusalCause::of(&why) == RefusalCause::LargeDelete && begun.elapsed() >= TURN_MAX;
         if ((call.timeouts.is_over() || is_behind_wipe) && !has_learned) || lost_region::is_lost_region(&why) {
             return Err(not_done(attempts, why));
         }

@@ -12,13 +12,12 @@ use std::time::Duration;
 
 use braid_common::budget::RunningCharge;
 use braid_proto::error;
-use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionResponse, region_response};
 use braid_rows::WouldBlockReason;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::trace::{self, RequestPhase};
-use braid_store_core::pipeline::{busy, timed_out};
+use braid_store_core::pipeline::{memory_in_use, timed_out};
 use braid_world::world;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -126,7 +125,7 @@ async fn offload<T: Send + 'static>(
         };
         let budget = region.context().cluster.budget();
         Err(ScopedReadError::from(match budget.may_fit(bytes) {
-            true => refusal(busy(WAITING_FOR_MEMORY)),
+            true => refusal(memory_in_use()),
             false => RegionResponse { result: Some(region_response::Result::Error(budget.rejection())), phases: None },
         }))
     };

@@ -15,11 +15,10 @@ use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{RegionRequest, RegionResponse, region_response};
 use braid_proto::service::BoxFuture;
 use braid_proto::span::txn_writes;
-use braid_store_client::read_revision::OUTDATED_AUTH;
+use braid_store_client::read_revision::outdated_auth;
 use braid_world::sabotage;
 
 use super::ready;
-use crate::region::etcd_error;
 
 /// Calls `serve` unless the request's permissions are outdated, and withholds the response to a read if they turn out to be.
 pub fn serve(
@@ -63,7 +62,7 @@ fn rejection(sequencer: &RevisionClient, version: u64) -> Option<RegionResponse>
         return None;
     }
     sequencer.refresh_auth_version();
-    Some(etcd_error(OUTDATED_AUTH))
+    Some(RegionResponse { result: Some(region_response::Result::Error(outdated_auth())), phases: None })
 }
 
 #[cfg(test)]
@@ -98,7 +97,7 @@ mod tests {
             |value: &'static str| Op::Put(PutRequest { key: "k".into(), value: value.into(), ..Default::default() });
         let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
         let get = Op::Read(ReadRequest { range: Some(range), ..ReadRequest::default() });
-        let outdated = Answer::Error(OUTDATED_AUTH.into());
+        let outdated = Answer::Error(outdated_auth());
         until("the region has a leader", async || matches!(call(&store, put("old"), 0).await, Answer::Put(_))).await;
 
         store.auth_version.store(1, Ordering::SeqCst);

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::task::Wake;
 
 use braid_common::budget::{MemoryBudget, UNCOUNTED_BYTES, WRITE_COPIES};
-use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
     NotLeader, Refusal, RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Saturation, TaggedRequest,
@@ -22,7 +21,7 @@ use braid_proto::queue_limits::{ConnectionFull, QueueClass, QueueReserve, RESERV
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_client::stores::connection::drained;
 use braid_store_client::trace;
-use braid_store_core::pipeline::{busy, timed_out};
+use braid_store_core::pipeline::{busy, memory_in_use, timed_out};
 use braid_world::clocks::MonotonicTime;
 use braid_world::{batch, cpu_saturation, sabotage, world};
 use futures::stream::Stream;
@@ -185,7 +184,7 @@ fn call(local: &dyn RegionService, budget: &MemoryBudget, request: RegionRequest
     match budget.try_take(bytes * WRITE_COPIES) {
         Some(charge) => local.call(detached(request, budget)).inspect(move |_| drop(charge)).boxed(),
         // It waits at its proxy, which holds it anyway.
-        None if budget.fits_alone(bytes * WRITE_COPIES) => ready(refusal(busy(WAITING_FOR_MEMORY))),
+        None if budget.fits_alone(bytes * WRITE_COPIES) => ready(refusal(memory_in_use())),
         None => {
             ready(RegionResponse { result: Some(region_response::Result::Error(budget.rejection())), phases: None })
         }

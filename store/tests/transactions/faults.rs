@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use braid_host::Transport;
 use braid_host::transport::GrpcTransport;
-use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::pb::{
     LockToken, NotLeader, RaftFrame, Refusal, RegionRequest, RegionResponse, TooLarge, TxnId, Unknown, refusal,
     region_request, region_response,
@@ -393,7 +392,7 @@ impl Failed {
     fn answer(self) -> RegionResponse {
         let reason = Some(match self {
             Self::NotSent => refusal::Reason::NotLeader(NotLeader { leader: None }),
-            Self::Lost => refusal::Reason::Unknown(Unknown { why: CONNECTION_LOST.to_owned() }),
+            Self::Lost => refusal::Reason::Unknown(Unknown::connection_lost()),
             Self::Refused => refusal::Reason::TooLarge(TooLarge {}),
         });
         RegionResponse { result: Some(region_response::Result::Refusal(Refusal { reason })), phases: None }

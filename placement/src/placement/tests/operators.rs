@@ -86,7 +86,11 @@ async fn a_split_follows_leaders_and_epochs_that_placement_has_not_heard_of() {
     let moved = group.stores.transfer_unheard(id, to);
     assert_ne!(moved, known.leader_store);
     group.stores.split_unheard(id, b"\x20m", 9_000);
-    group.stores.refuse_next_split(Reason::Busy(Busy { what: "another split".into(), retry_after_ms: 1 }));
+    group.stores.refuse_next_split(Reason::Busy(Busy {
+        what: "another split".into(),
+        retry_after_ms: 1,
+        ..Default::default()
+    }));
     let answer = split(&admin, b"\x20k").await;
     assert_eq!(answer.failed, "");
     assert_eq!(answer.right.map(|right| right.end), Some(Bytes::from_static(b"\x20m")));

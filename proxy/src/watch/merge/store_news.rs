@@ -1,9 +1,7 @@
 //! What the merge does with the news of a store: follows that begin and end, events, frontiers, and the end of the connection.
 
-use braid_proto::frozen_text::TOO_MANY_FOLLOWS;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::refusal::Reason;
-use braid_proto::pb::{Refusal, RegionEvents, StoreFrontier};
+use braid_proto::pb::{RefusalCause, RegionEvents, StoreFrontier};
 use braid_world::sabotage;
 
 use super::range_pieces::PieceLocation;
@@ -56,8 +54,8 @@ impl EventMerger {
         let Some((name, index)) = self.find(id) else { return };
         let piece = &self.groups[&name].tiling.pieces()[index];
         if piece.place.store() == Some(store) {
-            let is_store_full = matches!(&trouble, RelocateReason::Rejected(_, Refusal { reason: Some(Reason::Busy(busy)) })
-                if busy.what == TOO_MANY_FOLLOWS);
+            let is_store_full =
+                matches!(&trouble, RelocateReason::Rejected(_, why) if why.cause() == RefusalCause::WatchLimit);
             if is_store_full && piece.attempt >= FULL_STORE_ATTEMPTS {
                 return self.give_up_group(name, WatchShortage::Regions);
             }

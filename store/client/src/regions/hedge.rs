@@ -165,7 +165,7 @@ impl RegionClient {
 
 /// The result if a store has become unresponsive: nobody can tell whether it has executed the request.
 fn unresponsive_result() -> region_response::Result {
-    refusal_for(refusal::Reason::Unknown(Unknown { why: "the store is unresponsive".to_owned() }))
+    refusal_for(refusal::Reason::Unknown(Unknown { why: "the store is unresponsive".to_owned(), ..Default::default() }))
 }
 
 #[cfg(test)]

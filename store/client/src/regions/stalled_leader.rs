@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_proto::election_timing::plus_round_trips;
-use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::id::StoreId;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{FrontierRequest, RegionResponse, Unknown, region_request, region_response};
@@ -72,7 +71,7 @@ impl RegionClient {
             }
             replaced_checks = if was_replaced && self.stores.is_unresponsive(store) { replaced_checks + 1 } else { 0 };
             if replaced_checks > REPLACED_CHECKS_MAX {
-                let unknown = refusal_for(Reason::Unknown(Unknown { why: CONNECTION_LOST.to_owned() }));
+                let unknown = refusal_for(Reason::Unknown(Unknown::connection_lost()));
                 return Ok(CallEvent::Response(RegionResponse { result: Some(unknown), phases: None }));
             }
             if let Some(route) = route.filter(|_| is_lock && !was_replaced && self.stores.is_unresponsive(store)) {

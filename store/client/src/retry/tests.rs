@@ -1,7 +1,6 @@
 use std::sync::Arc;
 
 use braid_placement_client::PlacementClient;
-use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{self, Peer, region_request, region_response};
 use braid_proto::service::{BoxFuture, RegionService};
@@ -21,11 +20,11 @@ fn not_leader(store_id: u64) -> Refusal {
 }
 
 fn busy(retry_after_ms: u32) -> Refusal {
-    refusal(Reason::Busy(pb::Busy { what: "split".into(), retry_after_ms }))
+    refusal(Reason::Busy(pb::Busy { what: "split".into(), retry_after_ms, ..Default::default() }))
 }
 
 fn unknown(why: &str) -> Refusal {
-    refusal(Reason::Unknown(pb::Unknown { why: why.into() }))
+    refusal(Reason::Unknown(pb::Unknown { why: why.into(), ..Default::default() }))
 }
 
 fn again(reason: &'static str, update: RouteUpdate, refresh: bool, pause_ms: u64) -> RetryDecision {
@@ -64,7 +63,7 @@ fn a_write_that_may_have_happened_is_never_tried_again() {
         check(
             RetryClass::Write,
             attempt,
-            unknown(CONNECTION_LOST),
+            refusal(Reason::Unknown(pb::Unknown::connection_lost())),
             RetryDecision::Fail(error::TIMEOUT_CONNECTION_LOST),
         );
         check(RetryClass::Write, attempt, unknown("the peer is gone"), RetryDecision::Fail(error::TIMEOUT_LEADER_FAIL));
@@ -74,8 +73,12 @@ fn a_write_that_may_have_happened_is_never_tried_again() {
 
 #[test]
 fn a_read_is_always_tried_again() {
-    for given in [unknown(CONNECTION_LOST), unknown(""), refusal(Reason::DiskFull(pb::DiskFull {})), Refusal::default()]
-    {
+    for given in [
+        refusal(Reason::Unknown(pb::Unknown::connection_lost())),
+        unknown(""),
+        refusal(Reason::DiskFull(pb::DiskFull {})),
+        Refusal::default(),
+    ] {
         check(RetryClass::Read, 0, given, again("unanswered", RouteUpdate::NotThisStore, false, 0));
     }
 }
@@ -105,7 +108,11 @@ struct DeletingRangeUntil(Instant);
 
 impl RegionService for DeletingRangeUntil {
     fn call(&self, _: pb::RegionRequest) -> BoxFuture<pb::RegionResponse> {
-        let busy = Reason::Busy(pb::Busy { what: LARGE_DELETE_RUNNING.to_owned(), retry_after_ms: 20 });
+        let busy = Reason::Busy(pb::Busy {
+            what: String::new(),
+            retry_after_ms: 20,
+            cause: pb::RefusalCause::LargeDelete.into(),
+        });
         let result = Some(match Instant::now() < self.0 {
             true => region_response::Result::Refusal(refusal(busy)),
             false => region_response::Result::Versions(Default::default()),

@@ -455,7 +455,7 @@ impl RequestOutboxState {
         }
         self.reserve.admit(request, self.waiting.len() + self.sent.len()).map_err(|ConnectionFull| {
             let what = "too many requests to one store are in progress".to_owned();
-            refusal_of(refusal::Reason::Busy(Busy { what, retry_after_ms: 20 })).into()
+            refusal_of(refusal::Reason::Busy(Busy { what, retry_after_ms: 20, ..Default::default() })).into()
         })
     }
 

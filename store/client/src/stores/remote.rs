@@ -242,7 +242,10 @@ pub async fn complete_response(mut answer: Result<IncomingResponse, RecvError>) 
         Err(error) => error.to_string(),
     };
     tracing::error!(why, "cannot reassemble a store's chunked response");
-    refusal_of(refusal::Reason::Unknown(Unknown { why: format!("cannot reassemble a chunked response: {why}") }))
+    refusal_of(refusal::Reason::Unknown(Unknown {
+        why: format!("cannot reassemble a chunked response: {why}"),
+        ..Default::default()
+    }))
 }
 
 impl StoreConnectionState {

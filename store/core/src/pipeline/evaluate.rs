@@ -4,7 +4,6 @@
 
 use braid_common::budget::{MemoryCharge, RunningCharge};
 use braid_proto::error::{CORRUPT, EtcdStatus};
-use braid_proto::frozen_text::WAITING_FOR_MEMORY;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, region_response};
 use braid_proto::queue_limits::{PARKED_MAX, QueueClass};
@@ -12,7 +11,7 @@ use braid_proto::queue_limits::{PARKED_MAX, QueueClass};
 use super::barrier::Barrier;
 use super::leader_state::LeaderState;
 use super::queue::{AwaitedWrite, QueuedCommand};
-use super::responses::{busy, error, reject, reply, reply_if_leader, too_large};
+use super::responses::{busy, error, memory_in_use, reject, reply, reply_if_leader, too_large};
 use super::unproposed::{EvaluatedItem, RevisionSource};
 use super::{BatchId, Command, CrossTermState, Effect, LeaseCommand, in_flight_bytes_max};
 use crate::epoch;
@@ -108,7 +107,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let (lacked, charge) = (running_charge.lacked(), running_charge.settle());
         let evaluated = self.readable(&mut head.to, evaluated)?;
         match lacked {
-            Some(bytes) if self.cross_term.budget.may_fit(bytes) => self.reject(head.to, busy(WAITING_FOR_MEMORY)),
+            Some(bytes) if self.cross_term.budget.may_fit(bytes) => self.reject(head.to, memory_in_use()),
             Some(_) => self.reply(head.to, region_response::Result::Error(self.cross_term.budget.rejection())),
             None => self.on_evaluated(head, evaluated, charge),
         }

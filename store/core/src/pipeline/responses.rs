@@ -1,9 +1,9 @@
 //! Responses to requests of a region.
 
 use braid_proto::error::EtcdStatus;
-use braid_proto::frozen_text::LARGE_DELETE_RUNNING;
+use braid_proto::frozen_text::{LARGE_DELETE_RUNNING, WAITING_FOR_MEMORY};
 use braid_proto::id::Term;
-use braid_proto::pb::{self, Refusal, RegionResponse, refusal, region_response};
+use braid_proto::pb::{self, Refusal, RefusalCause, RegionResponse, refusal, region_response};
 
 use super::effects::Effect;
 
@@ -37,12 +37,17 @@ pub fn too_large() -> Refusal {
 
 /// Refusal: try again after a short pause.
 pub fn busy(what: &str) -> Refusal {
-    Refusal { reason: Some(refusal::Reason::Busy(pb::Busy { what: what.to_owned(), retry_after_ms: 20 })) }
+    Refusal::busy(RefusalCause::Other, what)
 }
 
 /// Refusal: try again, with a new timeout.
 pub fn delete_in_progress() -> Refusal {
-    busy(LARGE_DELETE_RUNNING)
+    Refusal::busy(RefusalCause::LargeDelete, LARGE_DELETE_RUNNING)
+}
+
+/// Refusal: try again when other requests have released their memory.
+pub fn memory_in_use() -> Refusal {
+    Refusal::busy(RefusalCause::MemoryInUse, WAITING_FOR_MEMORY)
 }
 
 /// Refusal: nothing was proposed before the deadline.
@@ -52,7 +57,7 @@ pub fn timed_out(what: &str) -> Refusal {
 
 /// Refusal: the request may have happened.
 pub fn unknown(why: &str) -> Refusal {
-    Refusal { reason: Some(refusal::Reason::Unknown(pb::Unknown { why: why.to_owned() })) }
+    Refusal { reason: Some(refusal::Reason::Unknown(pb::Unknown { why: why.to_owned(), ..Default::default() })) }
 }
 
 pub fn not_found() -> Refusal {

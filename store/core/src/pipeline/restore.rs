@@ -170,7 +170,8 @@ impl<R, W> Evaluator<'_, R, W> {
     }
 
     fn fail_restore(&mut self, to: Option<R>, what: String) {
-        let error = EtcdError { code: FAILED_PRECONDITION, message: format!("{NOT_RESTORED}{what}") };
+        let error =
+            EtcdError { code: FAILED_PRECONDITION, message: format!("{NOT_RESTORED}{what}"), ..Default::default() };
         self.reply(to, region_response::Result::Error(error));
     }
 }

@@ -17,7 +17,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn unknown() -> region_response::Result {
     let why = "the leader is gone".to_owned();
-    region_response::Result::Refusal(Refusal { reason: Some(refusal::Reason::Unknown(Unknown { why })) })
+    region_response::Result::Refusal(Refusal {
+        reason: Some(refusal::Reason::Unknown(Unknown { why, ..Default::default() })),
+    })
 }
 
 fn too_large() -> region_response::Result {
@@ -530,5 +532,5 @@ async fn a_revocation_behind_a_wipe_leaves_its_turn_to_others() {
         });
     }
     let not_done = world.revoke_within(&[("a", "b")], WAIT_TIMEOUT).await.expect_err("it is retried later");
-    assert_eq!(not_done.why.message(), LARGE_DELETE_RUNNING);
+    assert_eq!(RefusalCause::of(&not_done.why), RefusalCause::LargeDelete);
 }

@@ -4,10 +4,10 @@ use std::ops::ControlFlow;
 
 use braid_judges::{KvOpRequest, KvOpResponse};
 use braid_proto::error;
+use braid_proto::frozen_text::REGION_UNRESPONSIVE;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::span::txn_spans;
-use braid_store_client::lost_region;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::{SimClients, now};
 use crate::cluster_state::SteadySince;
@@ -54,8 +54,7 @@ impl SimClients {
         response: &KvOpResponse,
     ) {
         let KvOpResponse::Refused { code, message } = response else { return };
-        let is_given_up =
-            lost_region::is_lost_region(&Status::new(*code, message)) || message == error::NO_LEADER.message;
+        let is_given_up = message.starts_with(REGION_UNRESPONSIVE) || message == error::NO_LEADER.message;
         let is_late = *code == Code::DeadlineExceeded || message.contains("timed out") || is_given_up;
         // A put with a lease that is ending is rejected only when all its keys are gone, in whatever region.
         let keys = if self.has_ending_lease(request) { vec![KeyRange::default()] } else { keys(request) };

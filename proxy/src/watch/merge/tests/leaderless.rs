@@ -52,7 +52,7 @@ fn a_watch_that_has_just_begun_is_not_leaderless() {
 #[test]
 fn a_leader_without_a_lease_is_one() {
     let (mut script, _client, _, mut two) = two_regions(MergerLimits::default());
-    let busy = refused(Reason::Busy(Busy { what: "no lease".to_owned(), retry_after_ms: 0 }));
+    let busy = refused(Reason::Busy(Busy { what: "no lease".to_owned(), retry_after_ms: 0, ..Default::default() }));
     assert!(!after_checks(&mut script, &mut two, 100, &busy));
 }
 

@@ -59,7 +59,7 @@ fn a_watch_ends_if_a_store_stays_full_but_not_if_it_stays_busy() {
         for _ in 0..=FULL_STORE_ATTEMPTS {
             let (piece, range, _) = script.place();
             let follow = script.put(piece, &range, &[(1, "a", S1)])[0].id;
-            let busy = refusal::Reason::Busy(Busy { what: what.to_owned(), retry_after_ms: 0 });
+            let busy = refusal::Reason::Busy(Busy { what: what.to_owned(), retry_after_ms: 0, ..Default::default() });
             script.merge.on_left(S1, follow, RelocateReason::Rejected(S1, Refusal { reason: Some(busy) }));
         }
         assert_eq!(&receiver.0.lock()[..], expected);

@@ -7,7 +7,6 @@ use braid_proto::etcd::etcdserverpb::{
     PutRequest, PutResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::frozen_text::CONNECTION_LOST;
 use braid_proto::pb::{
     DecideRequest, KeepLeaseRequest, LastAgent, RegionResponse, RequestFrame, ResponseFrame, region_request,
     region_response,
@@ -142,7 +141,7 @@ fn what_was_not_sent_did_not_happen_and_what_was_sent_is_unknown() {
     outbox.close();
     let mut refused = outbox.push(request(3));
     let refusal::Reason::Unknown(unknown) = reason(sent.try_recv().expect("answered")) else { panic!() };
-    assert_eq!(unknown.why, CONNECTION_LOST);
+    assert_eq!(unknown.cause(), braid_proto::pb::RefusalCause::ConnectionLost);
     for answer in [&mut waiting, &mut refused] {
         let refusal::Reason::NotLeader(not_leader) = reason(answer.try_recv().expect("answered")) else { panic!() };
         assert_eq!(not_leader.leader, None);

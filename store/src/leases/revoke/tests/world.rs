@@ -290,7 +290,11 @@ impl FakeRegionsState {
         let is_held = |range: &KeyRange| self.locks.iter().any(|held| held.ranges.iter().any(|r| r.overlaps(range)));
         if ranges.iter().any(is_held) {
             return match request.wait {
-                true => refused(refusal::Reason::Busy(Busy { what: "it waits".into(), retry_after_ms: 1 })),
+                true => refused(refusal::Reason::Busy(Busy {
+                    what: "it waits".into(),
+                    retry_after_ms: 1,
+                    ..Default::default()
+                })),
                 false => Answer::Lock(LockResponse { conflict: true, ..LockResponse::default() }),
             };
         }
