@@ -26,6 +26,7 @@ use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{VersionPlace, VersionsRequest, VersionsResponse, region_request, region_response};
 use braid_proto::{election_timing, error};
 use braid_snapshot::spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
+use braid_snapshot::writer::SnapshotFileMetadata;
 use braid_store_client::RequestContext;
 use braid_store_client::deadline::{Timeouts, lost_after};
 use braid_store_client::read_revision::{self, ReadBound};
@@ -48,7 +49,7 @@ pub(crate) mod history_hold;
 pub(crate) mod settings;
 mod snapshot_file;
 
-use snapshot_file::SnapshotFileMetadata;
+use snapshot_file::FileStream;
 
 /// The messages for the client.
 pub type SnapshotResponses = BoxStream<'static, Result<SnapshotResponse, Status>>;
@@ -149,7 +150,7 @@ async fn make(context: &ProxyContext, responses: mpsc::Sender<Result<SnapshotRes
     }
     let contents = SnapshotFileMetadata { revision: bound.revision, compacted, leases, users, member };
     let header = context.header(bound.revision);
-    let written = at_low_priority(move || snapshot_file::send(contents, spooled, header, &responses)).await;
+    let written = at_low_priority(move || contents.write(spooled, |left| FileStream { responses, header, left })).await;
     written.flatten().map_err(|error| not_spooled(&error))
 }
 

@@ -212,7 +212,7 @@ fn read_keys<S: ReadAtOffset + ?Sized>(
     while let Some((key, value)) = rows.next()? {
         let place = RevisionKey::decode(key).ok_or_else(|| damaged("a revision", key))?;
         let kv = KeyValue::decode(value).map_err(|_| damaged("a key", value))?;
-        // No transaction has this revision; see `file`.
+        // No transaction has this revision; see `writer`.
         summary.revision = place.revision;
         if kv.key.is_empty() {
             continue;
