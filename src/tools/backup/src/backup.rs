@@ -21,6 +21,7 @@ use crate::{ProgramHooks, simulated};
 mod activity;
 mod backlog;
 mod chain_check;
+mod change_files;
 mod complete_chain;
 mod create;
 mod customer_key;

@@ -9,14 +9,11 @@
 //! A recovery may lose earlier changes and keep the last ones, so the cluster's history id must be the same too. A compaction may remove
 //! the events to compare, so its [marks](braid_archive::marks) must also agree.
 
-use std::fs::File;
-use std::io::{self, BufWriter};
-use std::sync::Arc;
+use std::io;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use braid_archive::block::{ArchiveWriter, FileDigest, end_of};
-use braid_archive::manifest::{Manifest, Part};
+use braid_archive::manifest::Manifest;
 use braid_archive::name::BackupName;
 use braid_archive::tail::{Tail, TailBuilder};
 use braid_archive::timeline::MetadataTimeline;
@@ -24,7 +21,6 @@ use braid_command::client::EndpointSession;
 use braid_command::progress;
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::RestoredChange;
-use braid_world::durable::BulkWriter;
 use braid_world::world;
 use indicatif::ProgressBar;
 use prost::Message as _;
@@ -32,15 +28,13 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
+use super::change_files::ChangeFiles;
 use super::destination_hold::SourceHistory;
 use super::full::{self, FullBackupContext};
 use super::history_hold::{HistoryHoldGuard, OtherCluster, cluster_at, must_be};
 use super::metadata::{self, MetadataReading};
 use super::read;
 use crate::calls::{WatchAll, cancelled, is_auth_failure};
-
-/// Prefix of the names of files with changes.
-const CHANGES: &str = "changes";
 
 /// Time between two progress requests to the watch.
 const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -52,8 +46,7 @@ pub const INCREMENT_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 struct ChangeSpool {
     /// The changes are those after this revision.
     after: i64,
-    file: Arc<File>,
-    writer: ArchiveWriter<BufWriter<BulkWriter<Arc<File>>>>,
+    files: ChangeFiles,
     count: u64,
     timeline: MetadataTimeline,
 }
@@ -128,23 +121,13 @@ pub enum WatchOutcome {
 
 impl ChangeSpool {
     fn after(revision: i64) -> Result<Self> {
-        tempfile::tempfile().and_then(|file| Self::within(file, revision)).context(SpoolError)
-    }
-
-    fn within(file: File, revision: i64) -> io::Result<Self> {
-        let file = Arc::new(file);
-        let writer = ArchiveWriter::begin(BufWriter::new(BulkWriter::new(Arc::clone(&file))))?;
-        Ok(Self { after: revision, file, writer, count: 0, timeline: MetadataTimeline::default() })
+        let files = ChangeFiles::new().context(SpoolError)?;
+        Ok(Self { after: revision, files, count: 0, timeline: MetadataTimeline::default() })
     }
 
     fn add(&mut self, revision: i64, change: RestoredChange) -> io::Result<()> {
         self.count += 1;
-        self.writer.change(revision, change)
-    }
-
-    /// Writes everything added so far. If that fails, the file lacks some of it for good.
-    fn pause(&mut self) -> Result<FileDigest> {
-        self.writer.pause().context(SpoolError)
+        self.files.add(revision, change)
     }
 
     /// Makes a backup, whose newest revision is `revision`.
@@ -159,12 +142,9 @@ impl ChangeSpool {
     ) -> Result<(BackupName, Manifest)> {
         let time = self.timeline.moments().last().map_or_else(super::now, |moment| moment.time);
         let name = BackupName { cluster, revision, after: self.after, time };
-        let (end, seal) = end_of(self.pause()?);
         let run = full::new_run_id();
-        let file = format!("{CHANGES}-{run}");
-        context.destination.put_file(name, &file, &self.file, seal.bytes - end.len() as u64, &end).await?;
-        let changes = Part { name: file, bytes: seal.bytes, check: seal.check, ..Part::default() };
-        let others = metadata::put(context, name, &run, self.timeline.metadata().clone()).await?;
+        let mut files = self.files.put(&context.destination, name, &run).await?;
+        files.push(metadata::put(context, name, &run, self.timeline.metadata().clone()).await?);
         let manifest = Manifest {
             revision,
             after: self.after,
@@ -174,7 +154,7 @@ impl ChangeSpool {
             marks: history.marks,
             is_partial,
             moments: self.timeline.moments().to_vec(),
-            files: vec![changes, others],
+            files,
             ..Manifest::default()
         };
         let manifest = manifest.made_at(time);
@@ -229,7 +209,7 @@ impl ChangeCollector {
 
     /// About how large a backup of all changes would be.
     pub fn bytes(&self) -> u64 {
-        self.all.file.metadata().map_or(0, |file| file.len()) + self.all.timeline.step_bytes() as u64
+        self.all.files.bytes() + self.all.timeline.step_bytes() as u64
     }
 
     /// Whether no more changes are received before [`Self::next`], so that newer ones may be missing.
@@ -362,7 +342,7 @@ impl ChangeCollector {
             if has_events {
                 is_whole = !is_fragment && watch.skipped.is_none();
             }
-            if is_whole && self.all.writer.seal().bytes > INCREMENT_BYTES {
+            if is_whole && self.all.files.bytes() > INCREMENT_BYTES {
                 self.is_at_limit = true;
                 return Ok(Ok(WatchOutcome::UpTo(self.written.0)));
             }
@@ -506,19 +486,4 @@ async fn read_tail(context: &FullBackupContext, name: BackupName, manifest: Mani
         .await?
         .context("cannot continue the last backup; braid backup create --full backs up everything again")?;
     Ok(tails.into_iter().fold(none, Tail::join))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn changes_that_the_disk_does_not_take_are_not_tried_again() {
-        let path = tempfile::NamedTempFile::new().expect("room").into_temp_path();
-        // Like on a full disk, nothing can be written to it.
-        let file = File::open(&path).expect("it is there");
-        let mut log = ChangeSpool::within(file, 1).expect("nothing is written yet");
-        log.add(2, RestoredChange::default()).expect("it is in memory");
-        assert!(log.pause().expect_err("it cannot be written").is::<SpoolError>());
-    }
 }
