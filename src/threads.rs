@@ -40,7 +40,7 @@ pub fn store_streams(process: &ProcessArgs, cores: usize) -> usize {
 pub fn can_wait(command: &Command) -> bool {
     match command {
         Command::Backup(args) => !matches!(args.command, BackupCommand::Follow { .. }),
-        Command::Restore(args) => args.keys().is_some(),
+        Command::Restore(args) => args.keys().is_some() && args.branch.is_none(),
         _ => false,
     }
 }

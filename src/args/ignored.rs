@@ -35,6 +35,7 @@ const RULES: &[(&str, IgnoreCondition, &str)] = &[
     ("migrate", Plaintext("--from"), "from-cacert from-cert from-key"),
     ("migrate", Plaintext("--to"), "to-cacert to-cert to-key"),
     ("restore", With("--branch"), "endpoints bump-revision keep-leases"),
+    ("restore", With("--to-file"), CONNECTION),
     ("restore", With("--dry-run"), "yes"),
     ("restore", Without("--follow"), "listen-metrics-urls"),
     ("", Without("--user"), "password"),
@@ -154,6 +155,7 @@ mod tests {
         for (line, expected) in [
             ("restore b --branch --bump-revision 5", "--bump-revision has no effect with --branch"),
             ("restore b --prefix p --bump-revision 5", ""),
+            ("restore b --prefix p --to-file f --user ann", "--user has no effect with --to-file"),
             ("backup list b --user ann", "--user has no effect on braid backup list"),
             ("backup --password p prune b", "--password has no effect on braid backup prune"),
             ("backup create b --user ann --password p", ""),

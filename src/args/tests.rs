@@ -345,6 +345,15 @@ fn programs_ask_for_json_as_elsewhere() {
 }
 
 #[test]
+fn flags_for_a_prefix_never_start_a_full_restore() {
+    for flag in ["--to-file f", "--except p", "--as p"] {
+        for other in ["", " --keep-leases", " --follow", " --offline", " --mark-compacted", " --branch"] {
+            assert!(read(&format!("restore d {flag}{other}")).is_err(), "{flag}{other}");
+        }
+    }
+}
+
+#[test]
 fn wrong_flags_say_what_to_do() {
     let cases = [
         (
@@ -353,6 +362,7 @@ fn wrong_flags_say_what_to_do() {
         ),
         ("server --unsafe-no-fsync", "--unsafe-no-fsync: braid always syncs writes before acknowledging them"),
         ("restore d --follow --prefix p", "--follow cannot be used with --prefix"),
+        ("restore d --prefix p --to-file f --dry-run", "--to-file cannot be used with --dry-run"),
         ("server -data-dri x", "unknown flag --data-dri; did you mean --data-dir?"),
         ("admin -output json status", "unknown flag -output; flags have two dashes: --output"),
         ("admin -output=json status", "unknown flag -output; flags have two dashes: --output"),

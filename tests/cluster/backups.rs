@@ -4,6 +4,7 @@ mod closed;
 mod concurrent;
 mod disaster_recovery;
 mod etcd_snapshot;
+mod export;
 mod holds;
 mod import;
 mod migrate;

@@ -115,8 +115,8 @@ fn a_real_etcd_and_a_new_cluster_go_on_from_a_backup() {
     assert!(!done && said.contains("this cluster is in use"), "{said}");
 }
 
-/// An etcd that is installed here restores `file`, and has the same.
-fn a_real_etcd_goes_on(cluster: &TestCluster, file: &str, before: &Value, history: &Value, newest: i64) {
+/// Starts the installed etcd on what its `etcdutl` restores from `file`.
+pub fn etcd_from(cluster: &TestCluster, file: &str) -> (ChildProcess, Etcdctl) {
     let program = clients::etcd().path;
     let (client, peer, dir) = (free_url(), free_url(), cluster.path("etcd"));
     let member = format!("n1={peer}");
@@ -129,9 +129,14 @@ fn a_real_etcd_goes_on(cluster: &TestCluster, file: &str, before: &Value, histor
     let log = cluster.path("etcd.log").into();
     let spec =
         ProcessSpec { name: "etcd".to_owned(), program, args, env: Vec::new(), env_hidden_prefixes: Vec::new(), log };
-    let _etcd = ChildProcess::start(spec).expect("etcd starts");
+    let etcd = ChildProcess::start(spec).expect("etcd starts");
     wait_for("etcd to be healthy", || (http_get(&client, "/health").ok()?.0 == 200).then_some(()));
-    let server = Etcdctl::at(&client);
+    (etcd, Etcdctl::at(&client))
+}
+
+/// An etcd that is installed here restores `file`, and has the same.
+fn a_real_etcd_goes_on(cluster: &TestCluster, file: &str, before: &Value, history: &Value, newest: i64) {
+    let (_etcd, server) = etcd_from(cluster, file);
     must_have_users(&server);
     server.lines(&["--user=root:secret", "auth", "disable"]);
     assert_eq!(keys(&server, &[]), *before);

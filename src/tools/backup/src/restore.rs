@@ -6,8 +6,8 @@
 //!    kept, overwritten versions are left out ([`increments`]), and the cluster is compacted on the way.
 //! 4. Send leases and users. The cluster opens if it has as many keys as the backup.
 //!
-//! [`source`] reads backups, [`branch`] also creates the new cluster, and [`prefix`] restores some of the keys into a cluster in use. A
-//! [`standby`] repeats step 3 for each new backup, and leaves step 4 to its promotion.
+//! [`source`] reads backups, [`branch`] also creates the new cluster, and [`prefix`] restores some of the keys into a cluster in use or
+//! into a file. A [`standby`] repeats step 3 for each new backup, and leaves step 4 to its promotion.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -48,6 +48,7 @@ pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
     if args.follow {
         return standby::follow::run(program, &args).await;
     }
+    prefix::check_selection(&args)?;
     let mut client = None;
     if args.offline {
         let client = Arc::new(args.connection.client()?);
@@ -85,12 +86,11 @@ pub async fn run(program: &dyn ProgramHooks, args: RestoreArgs) -> Result<()> {
             past.revision
         ));
     }
-    if let Some((start, end)) = args.keys() {
-        return prefix::run(&args, source, &start, end).await;
-    }
-    match args.branch.clone() {
-        Some(url) => branch::run(program, args, source, url).await,
-        None => fill(&args, source, client).await,
+    match (args.branch.clone(), &args.to_file) {
+        (Some(url), _) => branch::run(program, args, source, url).await,
+        (None, Some(path)) => prefix::export::run(&args, source, path).await,
+        (None, None) if args.keys().is_some() => prefix::run(&args, source).await,
+        (None, None) => fill(&args, source, client).await,
     }
 }
 

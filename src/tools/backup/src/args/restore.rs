@@ -1,5 +1,6 @@
 //! The flags of `braid restore`.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use braid_command::client::CommandClient;
@@ -12,11 +13,11 @@ use clap::{ArgAction, ArgGroup, Args};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::backup::ConnectionArgs;
+use super::backup::{ConnectionArgs, time as duration};
 
 /// `braid restore`. Run once for the whole cluster, while its servers are running; their folders must have been empty.
 #[derive(Args, Clone, Debug)]
-#[command(group(ArgGroup::new("keys").multiple(true).conflicts_with_all(["branch", "mark_compacted"])))]
+#[command(group(ArgGroup::new("keys").multiple(true).conflicts_with("mark_compacted")))]
 pub struct RestoreArgs {
     /// Directory or s3://bucket/prefix with backups by `braid backup`, or a file saved by `etcdctl snapshot save`
     #[arg(value_name = "BACKUP")]
@@ -30,9 +31,9 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     pub revision: Option<i64>,
 
-    /// Restore the cluster as of this time, such as 2026-12-20T14:00:00Z
+    /// Restore the cluster as of this time, such as 2026-12-20T14:00:00Z, or this long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = moment, conflicts_with = "revision")]
-    pub at: Option<i64>,
+    pub at: Option<RestoreTime>,
 
     /// Id of the cluster to restore; needed if there are backups of several clusters
     #[arg(long, value_name = "ID", value_parser = cluster)]
@@ -51,8 +52,16 @@ pub struct RestoreArgs {
     pub to: Option<KeyArg>,
 
     /// With --prefix: replace that prefix with this one; '' removes it
-    #[arg(long = "as", value_name = "KEY", requires = "prefix", conflicts_with_all = ["from", "to", "branch", "mark_compacted"])]
+    #[arg(long = "as", value_name = "KEY", requires_all = ["prefix", "keys"], conflicts_with_all = ["from", "to"])]
     pub new_prefix: Option<PrefixArg>,
+
+    /// With --prefix: neither write nor delete keys with this longer prefix, as it is named in the backup; can be repeated
+    #[arg(long, value_name = "KEY", requires = "keys")]
+    pub except: Vec<PrefixArg>,
+
+    /// With --prefix: write those keys, with their revisions and leases, to a new snapshot file for etcd instead of a cluster
+    #[arg(long, value_name = "FILE", requires = "keys", conflicts_with_all = ["branch", "delete", "batch", "dry_run"])]
+    pub to_file: Option<PathBuf>,
 
     /// With --prefix: also restore keys with a lease, and grant those leases with their ids and full TTLs
     #[arg(long, requires = "keys")]
@@ -74,8 +83,8 @@ pub struct RestoreArgs {
     #[arg(long, requires = "keys")]
     pub yes: bool,
 
-    /// Serve the backup as a separate cluster at URL until this command is stopped, then delete that cluster
-    #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, default_missing_value = "http://127.0.0.1:12379", value_parser = Url::or_socket)]
+    /// Serve the backup as a separate cluster at URL until this command is stopped, then delete that cluster. With --prefix, it has only those keys, and no users
+    #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, default_missing_value = "http://127.0.0.1:12379", value_parser = Url::or_socket, conflicts_with_all = ["delete", "batch", "dry_run"])]
     pub branch: Option<Url>,
 
     /// Keep an empty cluster in step with the backups, as a standby, until it is promoted by the same command without this flag
@@ -108,13 +117,22 @@ pub struct RestoreArgs {
     pub skip_hash_check: bool,
 
     /// Skip this many revisions above all backups; it must exceed the number of lost writes, or revisions are reused. 0 skips none [default: up to a revision that is derived from the time; with
-    /// --prefix, --from or --to: 1000000 if the backup is ahead of the cluster]
+    /// --prefix, --from or --to: 1000000 if the backup is ahead of the cluster; with --to-file: 0]
     #[arg(long, value_name = "COUNT")]
     pub bump_revision: Option<u64>,
 
     /// Cancel watches on earlier revisions with "compacted", so that clients relist; the default if the revision is bumped
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub mark_compacted: Option<bool>,
+}
+
+/// The value of `--at`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoreTime {
+    /// Since 1970.
+    pub seconds: i64,
+    /// It was given as a duration, so a repeated command means another time.
+    pub is_relative: bool,
 }
 
 impl RestoreArgs {
@@ -150,16 +168,25 @@ pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
 /// Length of a time up to its minutes.
 const MINUTES: usize = "2026-12-20T14:00".len();
 
-/// Parses a time to seconds since 1970.
-fn moment(text: &str) -> Result<i64, String> {
+/// Parses a time, or a duration before now.
+fn moment(text: &str) -> Result<RestoreTime, String> {
+    if let Ok(ago) = duration(text.trim()) {
+        return Ok(RestoreTime {
+            seconds: crate::backup::now().saturating_sub_unsigned(ago.as_secs()).max(0),
+            is_relative: true,
+        });
+    }
     let mut full = text.trim().replace(' ', "T");
     // The time zone may follow the minutes.
     if matches!(full.as_bytes().get(MINUTES), Some(b'Z' | b'+' | b'-')) {
         full.insert_str(MINUTES, ":00");
     }
     let time = OffsetDateTime::parse(&full, &Rfc3339);
-    time.map(OffsetDateTime::unix_timestamp).map_err(|_| {
-        format!("{text:?} is not a time with a time zone, such as 2026-12-20T14:00:00Z or 2026-12-20T15:00:00+01:00")
+    time.map(|time| RestoreTime { seconds: time.unix_timestamp(), is_relative: false }).map_err(|_| {
+        format!(
+            "{text:?} is not a time with a time zone, such as 2026-12-20T14:00:00Z or 2026-12-20T15:00:00+01:00, nor a \
+             duration such as 10m"
+        )
     })
 }
 
@@ -176,10 +203,19 @@ mod tests {
         let texts =
             ["2026-12-20T14:00:00Z", "2026-12-20 14:00Z", " 2026-12-20T15:00+01:00 ", "2026-12-20 09:30:00-04:30"];
         for text in texts {
-            assert_eq!(moment(text), Ok(1_797_775_200), "{text}");
+            assert_eq!(moment(text), Ok(RestoreTime { seconds: 1_797_775_200, is_relative: false }), "{text}");
         }
-        for wrong in ["", "2026-12-20", "2026-12-20 14:00", "2026-12-20T14:00:00", "yesterday"] {
+        for wrong in ["", "2026-12-20", "2026-12-20 14:00", "2026-12-20T14:00:00", "yesterday", "10", "-10m"] {
             assert!(moment(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_duration_counts_back_from_now() {
+        for (text, ago) in [("10m", 600), ("1h30m", 5_400), ("2d", 172_800)] {
+            let (before, time, after) = (crate::backup::now(), moment(text).expect(text), crate::backup::now());
+            assert!(time.is_relative && (before..=after).contains(&(time.seconds + ago)), "{text}");
+        }
+        assert_eq!(moment("4000000000d").map(|time| time.seconds), Ok(0));
     }
 }

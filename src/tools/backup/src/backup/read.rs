@@ -69,21 +69,36 @@ pub struct UnreadableBackup {
     shown: String,
 }
 
+/// etcd's `[start, end)`. An empty end means up to the last key.
+type KeyBounds<'k> = (&'k [u8], &'k [u8]);
+pub const ALL_KEYS: KeyBounds<'static> = (&[], &[]);
+
 type LoadedFiles = HashMap<(BackupName, String), Bytes>;
 
 impl ChainReader {
     /// Finds the chain among the backups of `cluster`. `None` is possible if there are backups of only one cluster.
     pub async fn find(destination: Destination, cluster: Option<u64>, target: RestorePoint) -> Result<Self> {
+        Self::find_range(destination, cluster, target, ALL_KEYS).await
+    }
+
+    /// Like [`Self::find`], but leaves out the files that have no keys in `range`. The remaining files may have other keys too.
+    pub async fn find_range(
+        destination: Destination,
+        cluster: Option<u64>,
+        target: RestorePoint,
+        range: KeyBounds<'_>,
+    ) -> Result<Self> {
         let found = destination.find().await?;
         let cluster = one_of(&found, cluster)?;
         match target {
-            RestorePoint::Newest => Self::newest(destination, cluster).await,
+            RestorePoint::Newest => Self::newest(destination, cluster, range).await,
             RestorePoint::Revision(revision) => {
-                Self::to(destination, cluster, &|whole| BackupChain::to(whole, revision)).await
+                Self::to(destination, cluster, range, &|whole| BackupChain::to(whole, revision)).await
             }
             RestorePoint::Time(time) => {
                 let (moment, doubt) = point_in_time::at(&destination, cluster, time).await?;
-                let past = Self::to(destination, cluster, &|whole| chain_at(whole, moment.revision, time)).await?;
+                let past =
+                    Self::to(destination, cluster, range, &|whole| chain_at(whole, moment.revision, time)).await?;
                 doubt.into_iter().for_each(warn);
                 Ok(Self { time: Some(moment.time), ..past })
             }
@@ -91,8 +106,8 @@ impl ChainReader {
     }
 
     /// The newest revision. Fails if the newest backup cannot be restored, because an older one may not be what the user wants.
-    async fn newest(destination: Destination, cluster: u64) -> Result<Self> {
-        let (choice, held) = choose_and_hold(&destination, cluster, &BackupChain::to_newest).await?;
+    async fn newest(destination: Destination, cluster: u64, range: KeyBounds<'_>) -> Result<Self> {
+        let (choice, held) = choose_and_hold(&destination, cluster, range, &BackupChain::to_newest).await?;
         let end = choice.chain.as_ref().and_then(|chain| chain.links.last()).map(|(last, _)| last.end());
         let is_newer = |name: &BackupName| end.is_none_or(|end| name.end().order() > end.order());
         let broken = choice.broken.iter().find(|(name, _)| is_newer(name)).map(|(name, why)| (*name, why.as_str()));
@@ -114,9 +129,10 @@ impl ChainReader {
     pub async fn to(
         destination: Destination,
         cluster: u64,
+        range: KeyBounds<'_>,
         choose: &dyn Fn(&[BackupName]) -> Option<BackupChain>,
     ) -> Result<Self> {
-        let (choice, held) = choose_and_hold(&destination, cluster, choose).await?;
+        let (choice, held) = choose_and_hold(&destination, cluster, range, choose).await?;
         if let (None, Some((name, why))) = (&choice.chain, choice.broken.first()) {
             bail!("no full backup covers that point in time: {} cannot be restored: {why}", destination.shown(*name));
         }
@@ -124,9 +140,8 @@ impl ChainReader {
     }
 
     fn of(destination: Destination, chain: Option<CompleteChain>, held: LoadedFiles) -> Result<Self> {
-        let CompleteChain { mut links, revision } =
+        let CompleteChain { links, revision } =
             chain.context("no full backup covers that point in time; see braid backup list")?;
-        links[0].1.drop_repeated_keys();
         let compacted = links[0].1.compacted;
         if revision < compacted {
             bail!(
@@ -162,13 +177,11 @@ impl ChainReader {
         self.last().revision == self.revision
     }
 
-    /// Passes changes to `take` that yield the restored state if they are applied in that order. Skips files without keys in `range`,
-    /// which is etcd's `[start, end)`; an empty end means up to the last key. Blocks, like the other reads.
-    pub fn read(&self, range: (&[u8], &[u8]), take: &mut dyn FnMut(i64, RestoredChange)) -> Result<()> {
+    /// Passes changes to `take` that yield the restored state if they are applied in that order. Blocks, like the other reads.
+    pub fn read(&self, take: &mut dyn FnMut(i64, RestoredChange)) -> Result<()> {
         for group in self.full_groups() {
-            let files: Vec<Part> = group.iter().filter(|part| overlaps(part, range)).cloned().collect();
             let mut newest = NewestFilter::default();
-            for version in self.read_group(&files)? {
+            for version in self.read_group(group)? {
                 let (revision, change) = version?;
                 if newest.accept(revision, &change) {
                     take(revision, change);
@@ -278,7 +291,7 @@ pub fn in_parallel<T: Send>(groups: &[&[Part]], read: impl Fn(&[Part]) -> Result
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// The files with keys, in groups of neighbours. No key is in more than one group.
+/// The files with keys, in groups of neighbours. No key of a full backup is in more than one group.
 pub fn groups(manifest: &Manifest) -> Vec<&[Part]> {
     let mut groups = Vec::new();
     for mut files in manifest.files.split(|part| !has_keys(part)) {
@@ -297,7 +310,7 @@ pub fn groups(manifest: &Manifest) -> Vec<&[Part]> {
     groups
 }
 
-fn overlaps(part: &Part, (start, end): (&[u8], &[u8])) -> bool {
+fn overlaps(part: &Part, (start, end): KeyBounds<'_>) -> bool {
     let (from, to) = (unhex(&part.from), unhex(&part.to));
     (to.is_empty() || &to[..] > start) && (end.is_empty() || &from[..] < end)
 }
@@ -334,15 +347,20 @@ pub fn one_of(found: &BackupListing, cluster: Option<u64>) -> Result<u64> {
     bail!("there are backups of {} clusters here; choose one with:{all}", clusters.len());
 }
 
-/// Chooses a chain, and reads the files of its newest backups into memory, up to [`HELD_BYTES`].
+/// Chooses a chain, keeps only its files for `range`, and reads the files of its newest backups into memory, up to [`HELD_BYTES`].
 async fn choose_and_hold(
     destination: &Destination,
     cluster: u64,
+    range: KeyBounds<'_>,
     choose: &dyn Fn(&[BackupName]) -> Option<BackupChain>,
 ) -> Result<(ChainChoice, LoadedFiles)> {
     for _ in 0..complete_chain::LISTED_AGAIN {
-        let choice = complete_chain::chain(destination, cluster, choose).await?;
-        let links = choice.chain.as_ref().map_or(&[][..], |chain| &chain.links[..]);
+        let mut choice = complete_chain::chain(destination, cluster, choose).await?;
+        let links = choice.chain.as_mut().map_or(&mut [][..], |chain| &mut chain.links[..]);
+        for (_, manifest) in &mut *links {
+            manifest.drop_repeated_keys();
+            manifest.files.retain(|part| overlaps(part, range));
+        }
         if let Some(held) = hold(destination, links).await? {
             return Ok((choice, held));
         }

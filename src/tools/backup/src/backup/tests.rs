@@ -280,7 +280,7 @@ impl Drop for Pruning<'_> {
 /// The live keys at a moment.
 fn read(past: &ChainReader) -> Result<Keys> {
     let mut keys = BTreeMap::new();
-    past.read((&[], &[]), &mut |revision, change| {
+    past.read(&mut |revision, change| {
         let kv = change.kv.unwrap_or_default();
         match change.deleted {
             true => _ = keys.remove(&kv.key),

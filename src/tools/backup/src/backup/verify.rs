@@ -159,8 +159,10 @@ async fn check(
         return Ok(format!("{found}, all checksums match{without}"));
     };
     if !is_hashed_at_once {
-        let past =
-            ChainReader::to(destination.clone(), name.cluster, &|whole| BackupChain::to(whole, name.revision)).await?;
+        let past = ChainReader::to(destination.clone(), name.cluster, read::ALL_KEYS, &|whole| {
+            BackupChain::to(whole, name.revision)
+        })
+        .await?;
         hash = world::off_thread(move || hash_chain(&past, scope.resume_hint(None))).await??;
     }
     if never_zero(hash) != never_zero(said) {

@@ -1,6 +1,6 @@
 //! `braid restore --branch`: serves a moment of the past as a temporary cluster, in this process and in a temporary directory.
 //!
-//! A branch has no TLS, so users can only log in with passwords.
+//! A branch has no TLS, so users can only log in with passwords. A branch of some keys is filled from their export, which has no users.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,8 +12,11 @@ use braid_command::security::EndpointDialler;
 use braid_control::pb::UserChange;
 use braid_control::pb::user_change::Change;
 use braid_proto::url::{EndpointArg, Url};
+use braid_snapshot::reader::EtcdSnapshot;
+use braid_world::world;
 use tonic::transport::Endpoint;
 
+use super::prefix::export;
 use super::source::BackupSource;
 use crate::ProgramHooks;
 use crate::args::restore::RestoreArgs;
@@ -23,13 +26,28 @@ use crate::backup::{say, warn};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves it until a signal or a failure.
-pub async fn run(program: &dyn ProgramHooks, mut args: RestoreArgs, source: Arc<BackupSource>, url: Url) -> Result<()> {
+pub async fn run(
+    program: &dyn ProgramHooks,
+    mut args: RestoreArgs,
+    mut source: Arc<BackupSource>,
+    url: Url,
+) -> Result<()> {
+    if args.keys().is_some() {
+        allow_without_login(&url, "a branch of some keys has no users")?;
+    }
     let dir = tempfile::tempdir()?;
     // No client has seen revisions of this cluster before, so it can keep those of the backup.
     args.bump_revision = Some(0);
     args.keep_leases = true;
     args.connection.endpoints = vec![EndpointArg::Url(url.clone())];
     let filled = async {
+        if args.keys().is_some() {
+            let path = dir.path().join("keys.db");
+            export::run(&args, source, &path).await?;
+            source = Arc::new(BackupSource::EtcdSnapshot(
+                world::off_thread(move || EtcdSnapshot::open(&path, false)).await??,
+            ));
+        }
         // It listens before it is ready, and answers once it is.
         let (urls, dial) = EndpointDialler::of(&args.connection.endpoints, &args.connection.security)?;
         while dial.to(&urls[0]).connect(Endpoint::from_shared(urls[0].to_string())?).await.is_err() {
@@ -62,14 +80,18 @@ pub fn keep_readable(users: &mut Vec<UserChange>, url: &Url) -> Result<()> {
     if !has_auth || !roots.is_disjoint(&with_password) {
         return Ok(());
     }
-    let why = "a branch accepts no certificates, and no user with the role root has a password";
+    users.retain(|change| !matches!(change.change, Some(Change::Enable(_))));
+    allow_without_login(url, "a branch accepts no certificates, and no user with the role root has a password")
+}
+
+/// Fails unless only this machine can reach `url`.
+fn allow_without_login(url: &Url, why: &str) -> Result<()> {
     let address = url.host().trim_matches(['[', ']']).parse::<IpAddr>();
     ensure!(
         url.host() == "localhost" || address.is_ok_and(|address| address.is_loopback()),
         "{why}, so it would serve all keys at {url} without a login: specify a loopback address or a socket in --branch"
     );
     warn(format_args!("{why}, so authentication stays off: every user of this machine can read the branch"));
-    users.retain(|change| !matches!(change.change, Some(Change::Enable(_))));
     Ok(())
 }
 

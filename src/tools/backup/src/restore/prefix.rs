@@ -1,4 +1,4 @@
-//! `braid restore --prefix`: restores or imports some keys into a cluster that is in use.
+//! `braid restore --prefix`: restores or imports some keys into a cluster that is in use. [`export`] writes them to a file instead.
 //!
 //! 1. Sort the backup's keys, compare them with the cluster, and note the differences ([`plan`]). Large data is sorted on disk.
 //! 2. Raise the cluster's revision above the backup's, if that is requested or the backup is ahead ([`revision`]).
@@ -18,7 +18,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::order::key_of;
 use braid_command::client::CommandClient;
 use braid_command::confirm::{confirm, confirm_or_warn};
@@ -27,13 +27,13 @@ use braid_control::pb::ReportRestoreRequest;
 use braid_control::pb::restoration_client::RestorationClient;
 use braid_proto::text::counted;
 use braid_world::world;
-use bytes::Bytes;
 use tokio::time::timeout;
 
 use super::source::{BackupSource, SortedRange};
 use crate::args::restore::RestoreArgs;
 use crate::backup::{print, say, warn};
 
+pub mod export;
 mod leases;
 mod plan;
 mod revision;
@@ -54,11 +54,24 @@ const ANY_KEY: &str = "The target prefix is empty, so any key may be overwritten
 const BUMP_RISK: &str = "A raised revision is permanent: --auto-compaction-mode revision then discards all history, \
                          and braid migrate can no longer keep an etcd in sync.";
 
-/// Runs the command for [`RestoreArgs::keys`].
-pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, end: Bytes) -> Result<()> {
-    if !end.is_empty() && (end <= *start || end[..] == [0]) {
+/// Rejects flags that cannot select or exclude any key, before the backup is read.
+pub fn check_selection(args: &RestoreArgs) -> Result<()> {
+    let (start, end) = args.keys().unwrap_or_default();
+    if !end.is_empty() && (end <= start || end[..] == [0]) {
         bail!("there are no keys between --from and --to: --to must be greater than --from");
     }
+    for PrefixArg(except) in &args.except {
+        ensure!(
+            !except.is_empty() && *except >= start && (end.is_empty() || *except < end),
+            "--except '{}' is not within the selected keys: specify the whole prefix, as it is named in the backup",
+            escape(except)
+        );
+    }
+    Ok(())
+}
+
+/// Runs the command for [`RestoreArgs::keys`].
+pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>) -> Result<()> {
     let is_empty = |prefix: Option<&PrefixArg>| prefix.is_some_and(|prefix| prefix.0.is_empty());
     if args.delete && (is_empty(args.prefix.as_ref()) || is_empty(args.new_prefix.as_ref())) {
         bail!(
@@ -70,14 +83,9 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
     if requested.is_some() {
         revision::must_be_open(&client).await?;
     }
-    let mut options = PlanOptions::new(args, start.clone(), end.clone());
+    let mut options = PlanOptions::new(args);
     let current = revision::current(&client, options.first_key()).await?;
-    let sorted = {
-        let (source, start) = (Arc::clone(&source), start.clone());
-        world::off_thread(move || source.sort_range((&start, &end)))
-    };
-    let SortedRange { versions, count, revision: saved, ttls } =
-        sorted.await?.with_context(|| format!("{} cannot be restored", args.backup))?;
+    let SortedRange { versions, count, revision: saved, ttls } = read(args, &source).await?;
     let is_bumped_by_default = args.bump_revision.is_none() && saved > current;
     if is_bumped_by_default && !args.dry_run {
         revision::must_be_open(&client).await.with_context(|| {
@@ -105,10 +113,8 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
         );
     }
     let (puts, deletes) = (plan.missing + plan.different, if args.delete { plan.extra } else { 0 });
-    // Running clients may expect a revision for each key, as Kubernetes does. Those of an explicit import are stopped.
-    let is_batched = args.batch || requested.is_some();
     let mut summary = plan.summary(args.delete);
-    summary.extend(batch_advice(is_batched, puts + deletes));
+    summary.extend(batch_advice(args.batch, puts + deletes));
     if args.dry_run {
         for version in plan.deletes.finish()? {
             print(format_args!("- {}", escape(key_of(&version?.1))))?;
@@ -140,12 +146,17 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, start: &Bytes, e
             let now = revision::raise(&client, raised).await?;
             say(format_args!("raised the cluster's revision from {current} to {now}"));
         }
-        let writer = KeyWriter::new(&client, is_batched, puts + deletes);
+        let writer = KeyWriter::new(&client, args.batch, puts + deletes);
         apply(plan, &leases, writer).await
     };
     let restored = restored.await;
     report(&client, &ReportRestoreRequest { succeeded: Some(restored.is_ok()), ..started }).await;
     restored
+}
+
+async fn read(args: &RestoreArgs, source: &Arc<BackupSource>) -> Result<SortedRange> {
+    let (selection, source) = (args.clone(), Arc::clone(source));
+    world::off_thread(move || source.sort_range(&selection)).await?.with_context(|| super::failed(args))
 }
 
 /// A further line for the summary of a plan with so many `changes`, if they would take long.
@@ -170,11 +181,16 @@ async fn apply(plan: PrefixRestorePlan, leases: &ImportedLeases<'_>, writer: Key
     writer.write(plan.deletes.finish()?).await.context(UNFINISHED)?;
     writer.write_in_order(plan.puts.finish()?).await.context(UNFINISHED)?;
     leases.keep_during(writer.write_in_order(plan.leased_puts.finish()?)).await.context(UNFINISHED)?;
-    let (done, conflicts) = writer.finish();
+    let (done, conflicts, named) = writer.finish();
     say(format_args!("{} restored", counted(done, "key", "keys")));
     if conflicts > 0 {
         let keys = counted(conflicts, "key", "keys");
-        bail!("skipped {keys} that changed in the meantime; run the command again to see which");
+        let more = if conflicts > named.len() as u64 { "\n  ..." } else { "" };
+        bail!(
+            "skipped {keys} that changed in the meantime; run the command again, with --except for keys that change \
+             all the time, such as heartbeats:\n  {}{more}",
+            named.join("\n  ")
+        );
     }
     Ok(())
 }

@@ -66,14 +66,16 @@ impl BackupSource {
         let path = Path::new(&args.backup);
         let target = match (args.revision, args.at) {
             (Some(revision), _) => RestorePoint::Revision(revision),
-            (None, Some(time)) => RestorePoint::Time(time),
+            (None, Some(time)) => RestorePoint::Time(time.seconds),
             (None, None) => RestorePoint::Newest,
         };
         if is_destination(&args.backup) {
             if args.skip_hash_check {
                 warn("--skip-hash-check has no effect on backups made by braid backup");
             }
-            let past = ChainReader::find(Destination::open(&args.backup, false)?, args.cluster, target).await;
+            let (destination, (start, end)) =
+                (Destination::open(&args.backup, false)?, args.keys().unwrap_or_default());
+            let past = ChainReader::find_range(destination, args.cluster, target, (&start, &end)).await;
             let past = match dest_around(&args.backup) {
                 Some(dest) => past
                     .with_context(|| format!("this is a part of {dest}: specify that path, the DEST of braid backup")),
@@ -86,7 +88,12 @@ impl BackupSource {
                 past.revision,
                 counted(past.links.len(), "backup", "backups")
             ));
-            let others = if args.keys().is_some() && !args.with_leases {
+            if args.at.is_some_and(|time| time.is_relative) {
+                let revision = past.revision;
+                crate::backup::say(format_args!("to repeat this restore, replace --at with --revision {revision}"));
+            }
+            let needs_leases = args.with_leases || args.to_file.is_some() || args.branch.is_some();
+            let others = if args.keys().is_some() && !needs_leases {
                 RestoredMetadata::default()
             } else {
                 past.metadata().await?
@@ -175,7 +182,7 @@ impl BackupSource {
         let Self::Archive(past, _) = self else { return Ok(None) };
         let bar = progress::items("counting keys", None);
         let (mut sorter, mut added) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), Ok(()));
-        past.read((b"", b""), &mut |revision, change| {
+        past.read(&mut |revision, change| {
             bar.inc(1);
             if added.is_ok() {
                 added = sorter.add((revision, without_value(change)));
@@ -199,14 +206,16 @@ impl BackupSource {
         bumped(highest, bump)
     }
 
-    /// Reads and sorts the keys in `[start, end)`. An empty `end` means up to the last key. Blocks.
-    pub fn sort_range(&self, (start, end): (&[u8], &[u8])) -> Result<SortedRange> {
+    /// Reads and sorts the keys that `args` selects. The backup must have been opened with the same `args`. Blocks.
+    pub fn sort_range(&self, args: &RestoreArgs) -> Result<SortedRange> {
+        let (start, end) = args.keys().unwrap_or_default();
         let bar = progress::items("reading changes", None);
         let (mut sorter, mut added, mut count) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), anyhow::Ok(()), 0);
         let mut add = |(revision, change): RevisionedChange| {
             bar.inc(1);
-            let key = &key_of(&change)[..];
-            if added.is_ok() && key >= start && (end.is_empty() || key < end) {
+            let key = key_of(&change);
+            let is_in_range = *key >= start && (end.is_empty() || *key < end);
+            if added.is_ok() && is_in_range && !args.except.iter().any(|except| key.starts_with(&except.0)) {
                 count += 1;
                 added = sorter.add((revision, copied(change)));
             }
@@ -223,7 +232,7 @@ impl BackupSource {
             }
             Self::Archive(past, others) => {
                 ttls.clone_from(&others.ttls);
-                past.read((start, end), &mut |revision, change| _ = add((revision, change))).map(|()| past.revision)
+                past.read(&mut |revision, change| _ = add((revision, change))).map(|()| past.revision)
             }
         };
         // If the sorter has failed, the reader only knows that it was stopped.

@@ -42,17 +42,25 @@ struct ImportedLease {
     due: Cell<Option<Instant>>,
 }
 
+/// The full TTLs of the `used` leases, also of those that have ended. `saved` are the TTLs in the backup.
+pub fn ttls_of(used: impl IntoIterator<Item = i64>, saved: &BTreeMap<i64, i64>) -> BTreeMap<i64, i64> {
+    let ttl = |id| (id, saved.get(&id).map_or(UNKNOWN_TTL, |ttl| ttl.saturating_abs()));
+    let ttls: BTreeMap<i64, i64> = used.into_iter().map(ttl).collect();
+    let unknown = ttls.keys().filter(|id| !saved.contains_key(*id)).count();
+    if unknown > 0 {
+        let leases = counted(unknown, "lease", "leases");
+        warn(format_args!("the backup has no TTL for {leases}: using {UNKNOWN_TTL} seconds"));
+    }
+    ttls
+}
+
 impl<'c> ImportedLeases<'c> {
     /// `used` says of each lease whether it has keys in the cluster. If so it is never granted, which would hide that those have expired.
     pub fn new(client: &'c CommandClient, used: &BTreeMap<i64, bool>, ttls: &BTreeMap<i64, i64>) -> Self {
-        let unknown = used.keys().filter(|id| !ttls.contains_key(*id)).count();
-        if unknown > 0 {
-            let leases = counted(unknown, "lease", "leases");
-            warn(format_args!("the backup has no TTL for {leases}: using {UNKNOWN_TTL} seconds"));
-        }
+        let ttls = ttls_of(used.keys().copied(), ttls);
         let lease = |(id, exists): (&i64, &bool)| ImportedLease {
             id: *id,
-            ttl: ttls.get(id).map_or(UNKNOWN_TTL, |ttl| ttl.saturating_abs()),
+            ttl: ttls[id],
             due: Cell::new(exists.then(Instant::now)),
         };
         let mut leases: Vec<ImportedLease> = used.iter().map(lease).collect();

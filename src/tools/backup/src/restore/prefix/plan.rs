@@ -17,7 +17,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
-use super::write::{KUBERNETES_ENCRYPTED, may_be_queued};
+use super::write::{is_bound_to_key, may_be_queued};
 use crate::args::restore::{RestoreArgs, prefix_range};
 use crate::backup::print;
 use crate::backup::read::copied;
@@ -35,6 +35,8 @@ pub struct PlanOptions {
     pub end: Bytes,
     /// The prefix in the backup that `start` replaces, if they differ.
     pub replaced: Option<Bytes>,
+    /// Prefixes in the cluster whose keys are left alone.
+    pub except: Vec<Vec<u8>>,
     pub with_leases: bool,
     /// Whether a key with the right value is put again if its revision is below the backup's.
     pub bumps: bool,
@@ -44,14 +46,26 @@ pub struct PlanOptions {
 }
 
 impl PlanOptions {
-    /// `start` and `end` are the range in the backup.
-    pub fn new(args: &RestoreArgs, start: Bytes, end: Bytes) -> Self {
+    /// `args` must have passed [`super::check_selection`].
+    pub fn new(args: &RestoreArgs) -> Self {
+        let (start, end) = args.keys().unwrap_or_default();
         let ((start, end), replaced) = match &args.new_prefix {
             Some(prefix) if prefix.0 != start => (prefix_range(prefix.0.clone()), Some(start)),
             _ => ((start, end), None),
         };
         let bumps = args.bump_revision.is_some_and(|bump| bump > 0);
-        Self { start, end, replaced, with_leases: args.with_leases, bumps, delete: args.delete, dry_run: args.dry_run }
+        let (old, new) = replaced.as_ref().map_or((0, &[][..]), |replaced| (replaced.len(), &start[..]));
+        let except = args.except.iter().map(|except| [new, &except.0[old..]].concat()).collect();
+        Self {
+            start,
+            end,
+            replaced,
+            except,
+            with_leases: args.with_leases,
+            bumps,
+            delete: args.delete,
+            dry_run: args.dry_run,
+        }
     }
 
     pub fn first_key(&self) -> Bytes {
@@ -63,12 +77,12 @@ impl PlanOptions {
     }
 
     /// Gives a key of the backup its name in the cluster.
-    fn rename(&self, kv: KeyValue) -> Result<KeyValue> {
+    pub fn rename(&self, kv: KeyValue) -> Result<KeyValue> {
         let Some(replaced) = &self.replaced else { return Ok(kv) };
         ensure!(
-            !kv.value.starts_with(KUBERNETES_ENCRYPTED),
-            "{} is encrypted by Kubernetes, and may be unreadable under another key: omit --as, or decrypt the \
-             resources first",
+            !is_bound_to_key(&kv.value),
+            "{} is encrypted by Kubernetes, and may be unreadable under another key: omit --as, or rewrite the \
+             resources with the provider aescbc or secretbox first",
             escape(&kv.key)
         );
         let key = [&self.start[..], &kv.key[replaced.len()..]].concat();
@@ -193,6 +207,9 @@ impl PrefixRestorePlan {
     }
 
     fn add_extra(&mut self, options: &PlanOptions, now: KeyValue) -> Result<()> {
+        if options.except.iter().any(|except| now.key.starts_with(except)) {
+            return Ok(());
+        }
         if now.lease != 0 {
             self.skipped += 1;
             return Ok(());

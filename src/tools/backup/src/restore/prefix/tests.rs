@@ -13,6 +13,9 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredChange;
+use braid_snapshot::reader::EtcdSnapshot;
+use bytes::Bytes;
+use clap::{Args as _, FromArgMatches as _};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tonic::Status;
@@ -144,7 +147,8 @@ async fn apply(client: &CommandClient, plan: PrefixRestorePlan) -> Result<(u64, 
     writer.write(plan.deletes.finish()?).await?;
     writer.write_in_order(plan.puts.finish()?).await?;
     writer.write_in_order(plan.leased_puts.finish()?).await?;
-    Ok(writer.finish())
+    let (written, conflicts, _) = writer.finish();
+    Ok((written, conflicts))
 }
 
 async fn import(client: &CommandClient, options: &PlanOptions, saved: &[RevisionedChange]) -> Result<(u64, u64)> {
@@ -257,4 +261,101 @@ async fn import_refuses_to_rename_values_that_kubernetes_has_encrypted() {
     assert!(error.to_string().contains("/a/secret is encrypted"), "{error}");
     assert_eq!(import(&client, &renamed, &saved).await.unwrap(), (1, 0));
     assert_eq!(import(&client, &PlanOptions::default(), &saved[..1]).await.unwrap(), (1, 0));
+}
+
+fn parse(flags: &str) -> RestoreArgs {
+    let words = ["restore", "backup"].into_iter().chain(flags.split(' '));
+    RestoreArgs::from_arg_matches(&RestoreArgs::augment_args(clap::Command::new("restore")).get_matches_from(words))
+        .unwrap()
+}
+
+#[test]
+fn only_providers_that_ignore_the_key_allow_a_new_prefix() {
+    let options = PlanOptions::new(&parse("--prefix /a/ --as /b/"));
+    let is_renamed = |provider: &str| {
+        let value = format!("k8s:enc:{provider}:name:data").into();
+        options.rename(KeyValue { key: "/a/secret".into(), value, ..KeyValue::default() }).is_ok()
+    };
+    assert_eq!(["aescbc:v1", "secretbox:v1"].map(is_renamed), [true; 2]);
+    assert_eq!(
+        ["aesgcm:v1", "kms:v1", "kms:v2", "aescbc:v2", "kms:v2:aescbc:v1", "new:v1"].map(is_renamed),
+        [false; 6]
+    );
+}
+
+#[test]
+fn exception_must_be_within_the_selected_keys() {
+    let is_valid = |flags| check_selection(&parse(flags)).is_ok();
+    let valid = ["--prefix /a/ --except /a/x --except /a/", "--prefix= --except x", "--from b --to d --except c"];
+    assert_eq!(valid.map(is_valid), [true; 3]);
+    let wrong = [
+        "--prefix /a/ --except x/",
+        "--prefix /a/ --except /a",
+        "--prefix /a/ --as /b/ --except /b/x",
+        "--prefix= --except=",
+    ];
+    assert_eq!(wrong.map(is_valid), [false; 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn excepted_keys_are_not_deleted_under_their_new_prefix() {
+    let (cluster, client) = start();
+    import(&client, &PlanOptions::default(), &[put(1, "/new/beats/1", "", 0), put(1, "/new/k", "", 0)]).await.unwrap();
+    let options = PlanOptions::new(&parse("--prefix /a/ --as /new/ --except /a/beats/ --delete"));
+    assert_eq!(import(&client, &options, &[]).await.unwrap(), (1, 0));
+    assert_eq!(cluster.0.lock().kvs.keys().collect::<Vec<_>>(), ["/new/beats/1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_skipped_keys_are_named_escaped_and_shortened() {
+    let ((_, client), options) = (start(), PlanOptions::default());
+    let keys =
+        || ["a\n\x1b".to_owned(), "b".repeat(9_000)].into_iter().chain((10..40).map(|number| format!("k{number}")));
+    let with = |value| keys().map(|key| put(1, &key, value, 0)).collect::<Vec<_>>();
+    let plan = compare(&client, &options, &with("saved")).await.unwrap();
+    import(&client, &options, &with("a client's")).await.unwrap();
+    let leases = ImportedLeases::new(&client, &plan.leases, &BTreeMap::new());
+    let error = super::apply(plan, &leases, KeyWriter::new(&client, false, 32)).await.unwrap_err().to_string();
+    let lines: Vec<&str> = error.lines().map(str::trim).collect();
+    assert!(lines[0].starts_with("skipped 32 keys"), "{error}");
+    assert_eq!(lines[1..4], [r"a\x0a\x1b", &format!("{}...", "b".repeat(512)), "k10"]);
+    assert_eq!(lines[20..], ["k27", "..."]);
+}
+
+#[test]
+fn export_has_the_newest_versions_their_leases_and_the_deletes_of_its_revision() {
+    let version = |revision, key, lease, deleted| {
+        let kv = put(2, key, "", lease).1.kv.map(|kv| KeyValue { version: 3, ..kv });
+        Ok((revision, RestoredChange { kv, sub: 0, deleted }))
+    };
+    let saved = [
+        version(2, "/a/kept", 7, false),
+        version(3, "/a/gone", 8, false),
+        version(4, "/a/gone", 0, true),
+        version(5, "/a/kept", -9, false),
+        version(6, "/a/last", 0, true),
+    ];
+    let versions = Sorter::new(ChangeOrder::Key, RUN_BYTES).sort(saved).unwrap();
+    let sorted = SortedRange { versions, count: 5, revision: 6, ttls: [(7, 10), (8, 20), (-9, -30), (10, 40)].into() };
+    let (options, file) = (PlanOptions::new(&parse("--prefix /a/ --as /b/")), tempfile::NamedTempFile::new().unwrap());
+    assert_eq!(export::write(&options, sorted, 6, file.as_file()).unwrap(), (1, 1));
+
+    let (mut rows, mut leases) = (Vec::new(), Vec::new());
+    let summary = EtcdSnapshot::open(file.path(), false).unwrap().read(&mut |part| {
+        rows.extend(part.txns.into_iter().flat_map(|txn| txn.changes).flat_map(|change| change.kv));
+        leases.extend(part.leases.iter().map(|lease| (lease.id, lease.ttl)));
+        true
+    });
+    let kept = KeyValue {
+        key: "/b/kept".into(),
+        create_revision: 2,
+        mod_revision: 5,
+        version: 3,
+        lease: -9,
+        ..KeyValue::default()
+    };
+    assert_eq!(rows, [kept, KeyValue { key: "/b/last".into(), ..KeyValue::default() }]);
+    assert_eq!(leases, [(-9, 30)]);
+    let summary = summary.unwrap();
+    assert_eq!((summary.revision, summary.compacted, summary.has_delete_at_compacted), (6, 6, true));
 }

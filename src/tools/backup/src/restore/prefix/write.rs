@@ -4,7 +4,7 @@
 //! the server's limits, is repeated in smaller ones. A change near the request limit leaves no room for its guard, so it is checked before
 //! and afterwards.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::order::{RevisionedChange, key_of};
@@ -30,8 +30,14 @@ use tonic::{Code, Status};
 use crate::sort::{VersionIter, memory_of};
 
 /// How the values of Kubernetes begin.
-pub const KUBERNETES_ENCRYPTED: &[u8] = b"k8s:enc:";
+const KUBERNETES_ENCRYPTED: &[u8] = b"k8s:enc:";
 const KUBERNETES_PROTOBUF: &[u8] = b"k8s\0";
+/// Kubernetes' encryption providers that ignore the key. `aesgcm` and both versions of `kms` authenticate the key with the value.
+const MOVABLE_PROVIDERS: [&[u8]; 2] = [b"aescbc:v1:", b"secretbox:v1:"];
+
+/// How many conflicting keys are named, and how many bytes of each.
+const NAMED_KEYS_MAX: usize = 20;
+const NAMED_KEY_BYTES_MAX: usize = 512;
 
 /// How grpc-go, and so braid, rejects a message for its size.
 const GRPC_TOO_LARGE: &str = "grpc: received message larger than max";
@@ -48,6 +54,12 @@ pub fn may_be_queued(kv: &KeyValue) -> bool {
     kv.lease != 0 && !kv.value.starts_with(KUBERNETES_PROTOBUF) && !kv.value.starts_with(KUBERNETES_ENCRYPTED)
 }
 
+/// Whether Kubernetes has encrypted the value so that it may be unreadable under another key.
+pub fn is_bound_to_key(value: &[u8]) -> bool {
+    let provider = value.strip_prefix(KUBERNETES_ENCRYPTED);
+    provider.is_some_and(|provider| !MOVABLE_PROVIDERS.iter().any(|movable| provider.starts_with(movable)))
+}
+
 pub struct KeyWriter<'c> {
     client: &'c CommandClient,
     /// Falls when a server rejects a batch for its size.
@@ -55,6 +67,8 @@ pub struct KeyWriter<'c> {
     at_once: usize,
     /// Keys that another client has changed since the comparison.
     conflicts: Cell<u64>,
+    /// The first conflicting keys, escaped.
+    named: RefCell<Vec<String>>,
     bar: ProgressBar,
 }
 
@@ -62,7 +76,14 @@ impl<'c> KeyWriter<'c> {
     pub fn new(client: &'c CommandClient, is_batched: bool, total: u64) -> Self {
         let (batch_keys, at_once) = if is_batched { (BATCH_KEYS_MAX, BATCHES_AT_ONCE) } else { (1, KEYS_AT_ONCE) };
         let bar = progress::items("writing keys", Some(total));
-        Self { client, batch_keys: Cell::new(batch_keys), at_once, conflicts: Cell::new(0), bar }
+        Self {
+            client,
+            batch_keys: Cell::new(batch_keys),
+            at_once,
+            conflicts: Cell::new(0),
+            named: RefCell::default(),
+            bar,
+        }
     }
 
     pub async fn write(&self, changes: VersionIter) -> Result<()> {
@@ -74,9 +95,16 @@ impl<'c> KeyWriter<'c> {
         stream::iter(self.batches(changes)).try_for_each(|batch| self.write_batch(batch)).await
     }
 
-    /// Returns how many keys were written, and how many conflicted.
-    pub fn finish(self) -> (u64, u64) {
-        (self.bar.position() - self.conflicts.get(), self.conflicts.get())
+    /// Returns how many keys were written, how many conflicted, and the names of the first that conflicted.
+    pub fn finish(self) -> (u64, u64, Vec<String>) {
+        (self.bar.position() - self.conflicts.get(), self.conflicts.get(), self.named.into_inner())
+    }
+
+    fn note_conflict(&self, key: &[u8]) {
+        if self.conflicts.replace(self.conflicts.get() + 1) < NAMED_KEYS_MAX as u64 {
+            let (shown, rest) = key.split_at(key.len().min(NAMED_KEY_BYTES_MAX));
+            self.named.borrow_mut().push(escape(shown) + if rest.is_empty() { "" } else { "..." });
+        }
     }
 
     fn batches(&self, changes: VersionIter) -> impl Iterator<Item = Result<Vec<RestoredChange>>> {
@@ -103,7 +131,7 @@ impl<'c> KeyWriter<'c> {
             if let [change] = part {
                 let written = self.write_one(change).await;
                 if !written.with_context(|| format!("cannot write {}", escape(key_of(change))))? {
-                    self.conflicts.set(self.conflicts.get() + 1);
+                    self.note_conflict(key_of(change));
                 }
             } else if part.len() > self.batch_keys.get() || !self.try_together(part).await? {
                 let (first, second) = part.split_at(part.len() / 2);
