@@ -2,7 +2,7 @@
 # Runs programs that were written for etcd against braid, while its servers end and come back.
 #
 #   tests/compat/run.sh BRAID          all of them
-#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs vitess kubernetes apiserver kubeadm chart quota upgrade
+#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls grpcproxy patroni juicefs seaweedfs vitess kubernetes apiserver kubeadm chart quota tenant upgrade
 #   tests/compat/run.sh --tools        only looks whether everything is installed
 #
 # `upgrade` replaces the servers of a released braid, whose path is in RELEASED, by this one.
@@ -21,7 +21,7 @@ braid=$(realpath "$1")
 [ -z "${RELEASED:-}" ] || RELEASED=$(realpath "$RELEASED")
 shift
 cd "$(dirname "$0")"
-[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs vitess kubernetes apiserver kubeadm chart quota upgrade
+[ $# -gt 0 ] || set -- go java node python rust calls grpcproxy patroni juicefs seaweedfs vitess kubernetes apiserver kubeadm chart quota tenant upgrade
 
 work=${BRAID_CACHE:-$HOME/.cache/braid}/compat
 mkdir -p "$work"
@@ -253,9 +253,19 @@ run_chart() {
 run_quota() {
     if command -v etcdctl >/dev/null; then
         [ -n "${KUBE_APISERVER:-}" ] || chart_tools
-        python3 tenants/quota.py "$braid" "${KUBE_APISERVER:-$work/chart/kube-apiserver}"
+        python3 -B tenants/quota.py "$braid" "${KUBE_APISERVER:-$work/chart/kube-apiserver}"
     else
         echo "Quota: left out, because etcdctl is not installed"
+    fi
+}
+
+# A control plane with encrypted Secrets is imported from an etcd, restored, and exported to another etcd.
+run_tenant() {
+    if command -v etcd >/dev/null && command -v etcdctl >/dev/null && command -v etcdutl >/dev/null; then
+        [ -n "${KUBE_APISERVER:-}" ] || chart_tools
+        python3 -B tenants/move.py "$braid" "${KUBE_APISERVER:-$work/chart/kube-apiserver}"
+    else
+        echo "Tenant: left out, because etcd, etcdctl or etcdutl is not installed"
     fi
 }
 
