@@ -79,7 +79,7 @@ use leader_state::LeaderState;
 pub use leader_state::LeaderStateId;
 pub use leases::{
     CONFIRM_INTERVAL_MS, EXPIRING_MAX, LEASE_BYTES, LeaseClock, LeaseCommand, LeaseState, LeaseTable, RegisterOutcome,
-    RenewOutcome, checkpoint_ms, extension_ms, lease_keys_per_entry, revocation_continues,
+    RenewOutcome, checkpoint_ms, extension_ms, lease_keys_per_entry, revocation_continues, with_stored_ranges,
 };
 use queue::QueuedCommand;
 use responses::reject;

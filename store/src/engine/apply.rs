@@ -120,7 +120,7 @@ impl RegionData {
         }
         let RowBatchBuilder { mut batch, superseded, deleted, .. } = rows;
         locks::write(self, locks, &mut batch);
-        lease_records::write(&self.db, leases, &mut batch);
+        lease_records::write(&self.db, leases, &mut batch)?;
         let bytes = batch.size_in_bytes() as u64;
         let rows = changes.len() as u64;
         self.written.lock().add(bytes, rows, self.boundary.count_written(rows));

@@ -1,6 +1,7 @@
 //! Lease records, each at its internal key. They have no revision and no history: only the newest state is stored.
 
-use std::collections::HashSet;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,6 +9,7 @@ use std::sync::atomic::Ordering;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::{LeaseRow, StoredLease};
 use braid_rows::{DB, ReadOptions, WriteBatch};
+use braid_store_core::pipeline::with_stored_ranges;
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
 use prost::Message;
@@ -51,8 +53,7 @@ impl RegionData {
             let StoredKey::Lease { id } = StoredKey::decode(LEASES, row)? else {
                 return Err(Damaged(format!("{row:02x?} is not a key of {LEASES}")));
             };
-            let mut lease = StoredLease::decode(value)
-                .map_err(|error| Damaged(format!("the record of lease {id} cannot be read: {error}")))?;
+            let mut lease = decode(id, value)?;
             // Decoding leaves room for four ranges, which would double the memory of a new leader's leases.
             lease.ranges.shrink_to_fit();
             // Leases share the bounds of regions, as they did when they were granted. Bounds can be as long as keys.
@@ -69,15 +70,37 @@ impl RegionData {
     }
 }
 
-pub(super) fn write(db: &DB, rows: &[LeaseRow], batch: &mut WriteBatch) {
-    if rows.is_empty() {
-        return;
-    }
-    let family = EngineReader::now(db).family(LEASES);
+/// Adds the records that result from `rows`, which are in log order, to `batch`.
+pub(super) fn write(db: &DB, rows: &[LeaseRow], batch: &mut WriteBatch) -> Result<(), Damaged> {
+    let reader = EngineReader::now(db);
+    let mut records = BTreeMap::<i64, Option<Cow<'_, StoredLease>>>::new();
     for row in rows {
-        match &row.lease {
-            Some(lease) => batch.put_cf(family, lease_key(row.id), lease.encode_to_vec()),
-            None => batch.delete_cf(family, lease_key(row.id)),
+        let record = match &row.lease {
+            Some(logged) if row.keeps_ranges => {
+                let stored = match records.remove(&row.id) {
+                    Some(earlier) => earlier.map(Cow::into_owned),
+                    None => read(&reader, row.id)?,
+                };
+                // Only a salvaged database can lack the record: rows may be lost there, or be newer than the entry.
+                Some(Cow::Owned(with_stored_ranges(logged, stored.unwrap_or_default().ranges)))
+            }
+            whole => whole.as_ref().map(Cow::Borrowed),
+        };
+        records.insert(row.id, record);
+    }
+    for (id, record) in records {
+        match record {
+            Some(record) => batch.put_cf(reader.family(LEASES), lease_key(id), record.encode_to_vec()),
+            None => batch.delete_cf(reader.family(LEASES), lease_key(id)),
         }
     }
+    Ok(())
+}
+
+fn read(reader: &EngineReader<'_>, id: i64) -> Result<Option<StoredLease>, Damaged> {
+    reader.get(LEASES, &lease_key(id))?.map(|value| decode(id, &value)).transpose()
+}
+
+fn decode(id: i64, value: &[u8]) -> Result<StoredLease, Damaged> {
+    StoredLease::decode(value).map_err(|error| Damaged(format!("the record of lease {id} cannot be read: {error}")))
 }

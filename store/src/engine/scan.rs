@@ -99,8 +99,12 @@ impl<'a> EngineReader<'a> {
 
     /// The stored value of a live key.
     pub fn live(&self, key: &[u8]) -> Result<Option<PinnedValue<'a>>, Damaged> {
-        let found = self.db.get_pinned_cf_opt(self.family(LATEST), key, &self.options());
-        found.map_err(|error| unreadable(LATEST, &error))
+        self.get(LATEST, key)
+    }
+
+    /// The value of one row of `family`.
+    pub fn get(&self, family: &'static str, row: &[u8]) -> Result<Option<PinnedValue<'a>>, Damaged> {
+        self.db.get_pinned_cf_opt(self.family(family), row, &self.options()).map_err(|error| unreadable(family, &error))
     }
 
     /// The live record of `key`.

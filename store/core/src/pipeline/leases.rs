@@ -37,6 +37,7 @@ pub use attached::{AttachedLeases, RegisterOutcome};
 pub use keys::lease_keys_per_entry;
 pub use lease::RenewOutcome;
 use lease::TrackedLease;
+pub use ranges::with_stored_ranges;
 pub use revoke_waiters::{RevokeWaiters, revocation_continues};
 pub use scan_budget::LeaseScanBudget;
 #[cfg(test)]

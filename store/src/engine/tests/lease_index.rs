@@ -336,12 +336,38 @@ fn loaded_leases_share_the_bounds_of_their_ranges() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let data = RegionData::open(open(&dir), &region(), Arc::default());
     let lease = StoredLease { ranges: vec![LeaseRange { start: key(1), end: key(2) }], ..StoredLease::default() };
-    let rows = [1, 2].map(|id| LeaseRow { id, lease: Some(lease.clone()) });
+    let rows = [1, 2].map(|id| LeaseRow { id, lease: Some(lease.clone()), keeps_ranges: false });
     data.apply(&[], &[], &rows, WriteBatch::default()).expect("applied");
     let found = data.leases().expect("readable");
     assert_eq!(found, [(1, lease.clone()), (2, lease)]);
     let addresses = |at: usize| [found[at].1.ranges[0].start.as_ptr(), found[at].1.ranges[0].end.as_ptr()];
     assert_eq!(addresses(0), addresses(1));
+}
+
+#[test]
+fn logged_ranges_are_joined_with_the_stored_record_in_any_batching() {
+    let record = |ranges: &[(u64, u64)], remaining| {
+        let ranges = ranges.iter().map(|(start, end)| LeaseRange { start: key(*start), end: key(*end) }).collect();
+        StoredLease { ttl: 60, ranges, remaining, ..StoredLease::default() }
+    };
+    let row = |id, lease, keeps_ranges| LeaseRow { id, lease, keeps_ranges };
+    let rows = [
+        row(1, Some(record(&[(1, 2), (5, 6)], 0)), false),
+        row(2, Some(record(&[(1, 2)], 0)), false),
+        row(1, Some(record(&[(8, 9)], 0)), true),
+        row(2, None, false),
+        row(1, Some(record(&[(1, 6), (20, 21)], 0)), true),
+        row(2, Some(record(&[(3, 4)], 0)), false),
+        row(2, Some(record(&[(6, 7)], 0)), true),
+        row(1, Some(record(&[], 30)), true),
+    ];
+    for batch_rows in 1..=rows.len() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let data = RegionData::open(open(&dir), &region(), Arc::default());
+        rows.chunks(batch_rows).for_each(|rows| data.apply(&[], &[], rows, WriteBatch::default()).expect("applied"));
+        let expected = [(1, record(&[(1, 6), (8, 9), (20, 21)], 30)), (2, record(&[(3, 4), (6, 7)], 0))];
+        assert_eq!(data.leases().expect("readable"), expected, "{batch_rows} rows in a batch");
+    }
 }
 
 #[test]
@@ -358,7 +384,8 @@ fn records_of_leases_follow_their_keys_through_a_split() {
         revoking: ttl % 2 == 0,
     };
     let write = |data: &RegionData, rows: &[(i64, Option<i64>)]| {
-        let rows: Vec<_> = rows.iter().map(|(id, ttl)| LeaseRow { id: *id, lease: ttl.map(record) }).collect();
+        let rows: Vec<_> =
+            rows.iter().map(|(id, ttl)| LeaseRow { id: *id, lease: ttl.map(record), keeps_ranges: false }).collect();
         data.apply(&[], &[], &rows, WriteBatch::default()).expect("applied");
     };
     let found = |data: &RegionData| data.leases().expect("readable");

@@ -260,7 +260,7 @@ fn leases_come_with_the_range_and_locks_forbid_a_merge() {
     let (left_region, right_region) = sides();
     let left = RegionData::open(Arc::clone(&db), &left_region, Arc::default());
     let right = RegionData::open(Arc::clone(&db), &right_region, Arc::default());
-    let lease = LeaseRow { id: 5, lease: Some(StoredLease { ttl: 10, ..Default::default() }) };
+    let lease = LeaseRow { id: 5, lease: Some(StoredLease { ttl: 10, ..Default::default() }), keeps_ranges: false };
     left.apply(&[], &[], &[lease], WriteBatch::default()).expect("applied");
     let token = Some(LockToken { region_id: 7, term: 1, seq: 1 });
     let range = LockRange { start: key(1), end: key(2), exclusive: true };

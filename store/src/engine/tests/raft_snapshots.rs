@@ -158,7 +158,7 @@ impl Hosts {
         let txn = self.model.txn(&mut self.random, &side.range());
         let id = 1 + self.random.below(9) as i64;
         let record = (self.random.below(3) > 0).then(|| StoredLease { ttl: txn.revision, ..Default::default() });
-        let row = LeaseRow { id, lease: record.clone() };
+        let row = LeaseRow { id, lease: record.clone(), keeps_ranges: false };
         let here = side.range().contains(&braid_proto::key::lease_key(id));
         if here {
             match record {

@@ -172,7 +172,8 @@ fn a_region_with_more_leases_than_keys_is_halved_between_leases() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let boundary = Arc::new(CompactionBoundary::default());
     let data = RegionData::open(open_large(&dir, &boundary), &named(7, b"", b""), boundary);
-    let row = |id| pb::LeaseRow { id, lease: Some(pb::StoredLease { ttl: 60, ..Default::default() }) };
+    let row =
+        |id| pb::LeaseRow { id, lease: Some(pb::StoredLease { ttl: 60, ..Default::default() }), keeps_ranges: false };
     data.apply(&[], &[], &(1..=100).map(row).collect::<Vec<_>>(), WriteBatch::default()).expect("applied");
     fill(&data, &mut 1, (0..20).map(|n| format!("a{n:04}")), 10);
     data.build_counts().expect("readable");
@@ -235,7 +236,8 @@ fn a_few_leases_do_not_outweigh_many_deleted_keys() {
     let boundary = Arc::new(CompactionBoundary::default());
     let db = open_large(&dir, &boundary);
     let data = RegionData::open(Arc::clone(&db), &named(7, b"", b""), boundary);
-    let row = |id| pb::LeaseRow { id, lease: Some(pb::StoredLease { ttl: 60, ..Default::default() }) };
+    let row =
+        |id| pb::LeaseRow { id, lease: Some(pb::StoredLease { ttl: 60, ..Default::default() }), keeps_ranges: false };
     data.apply(&[], &[], &(1..=100).map(row).collect::<Vec<_>>(), WriteBatch::default()).expect("applied");
     pass_through(&data, &mut 1, (0..60).map(job), 32 << 10);
     flush(&db);

@@ -102,7 +102,7 @@ pub fn end(now: u64, seconds: i64) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseTransition {
     Granted,
-    /// The lease's ranges or its stored remaining time have changed.
+    /// The lease's ranges have grown, or its stored remaining time has changed.
     Changed,
     /// The lease is being revoked, and its keys must be deleted.
     Revoking,

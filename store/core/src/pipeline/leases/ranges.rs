@@ -3,28 +3,57 @@
 use std::cmp::Reverse;
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{LeaseRange, StoredLease};
+use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
+use braid_world::world;
 use bytes::Bytes;
 
-/// The maximum number of ranges in a lease's record, because each new range rewrites the whole record. A range need not contain any key of
-/// the lease (rule L1).
+/// The maximum number of ranges in a lease's record, because every replica rewrites the whole record for each new range. A range need not
+/// contain any key of the lease (rule L1).
 const RANGES_MAX: usize = 256;
 /// The maximum size of their bounds, in bytes, if there are more than [`RANGES_OF_ANY_SIZE`].
 const BOUNDS_BYTES_MAX: usize = 32 << 10;
 const RANGES_OF_ANY_SIZE: usize = 16;
+/// A record with up to this many ranges is logged whole, so that replicas apply it without reading the stored record.
+const LOGGED_RANGES_MAX: usize = 4;
 
 pub fn key_ranges(ranges: &[LeaseRange]) -> impl Iterator<Item = KeyRange> {
     ranges.iter().map(|range| KeyRange { start: range.start.clone(), end: range.end.clone() })
 }
 
-/// Whether the ranges of `row` contain all of `range`. Since they neither overlap nor touch, one of them must contain it.
+/// Whether the ranges of `row` contain all of `range`. The ranges neither overlap nor touch, so a single one must contain `range`.
 pub fn covers(row: &StoredLease, range: &KeyRange) -> bool {
     key_ranges(&row.ranges).any(|held| held.contains_range(range))
 }
 
-/// Adds `range` to `ranges`, which stay in order, and still neither overlap nor touch. If they are too many, the narrowest gaps are
-/// closed, because a revocation has to ask every region in a closed gap.
+/// Adds `range` to `ranges`. If the ranges are then too many, the narrowest gaps are closed, because a revocation has to ask every region
+/// in a closed gap.
 pub fn add_range(ranges: &mut Vec<LeaseRange>, range: &KeyRange) {
+    join_range(ranges, range);
+    while are_too_many(ranges) {
+        let at = (1..ranges.len()).min_by_key(|at| distance(&ranges[at - 1].end, &ranges[*at].start)).unwrap_or(1);
+        ranges[at - 1].end = ranges.remove(at).end;
+    }
+}
+
+/// Removes the ranges of the `stored` record from `row`, which is about to be logged, if the record is long. Otherwise the bytes that a
+/// lease's registrations replicate would grow with the square of their number. The ranges of `row` must contain the stored ones.
+pub fn omit_stored_ranges(row: &mut LeaseRow, stored: &StoredLease) {
+    if let Some(record) = row.lease.as_mut().filter(|record| record.ranges.len() > world::limit(LOGGED_RANGES_MAX)) {
+        let order = |a: &LeaseRange, b: &LeaseRange| (&a.start, &a.end).cmp(&(&b.start, &b.end));
+        record.ranges.retain(|range| stored.ranges.binary_search_by(|held| order(held, range)).is_err());
+        row.keeps_ranges = true;
+    }
+}
+
+/// The whole record for the `logged` record of a row that [keeps](LeaseRow::keeps_ranges) the stored `ranges`. All replicas must compute
+/// the same result in every release, so no limit applies here. The leader has logged each gap that it closed as a new range.
+pub fn with_stored_ranges(logged: &StoredLease, mut ranges: Vec<LeaseRange>) -> StoredLease {
+    key_ranges(&logged.ranges).for_each(|range| join_range(&mut ranges, &range));
+    StoredLease { ranges, ..*logged }
+}
+
+/// Adds `range` to `ranges`, which stay in order, and still neither overlap nor touch.
+fn join_range(ranges: &mut Vec<LeaseRange>, range: &KeyRange) {
     let (mut start, mut end) = (range.start.clone(), range.end.clone());
     ranges.retain(|held| {
         let apart = (!held.end.is_empty() && held.end < start) || (!end.is_empty() && end < held.start);
@@ -36,10 +65,6 @@ pub fn add_range(ranges: &mut Vec<LeaseRange>, range: &KeyRange) {
     });
     let at = ranges.partition_point(|held| held.start < start);
     ranges.insert(at, LeaseRange { start, end });
-    while are_too_many(ranges) {
-        let at = (1..ranges.len()).min_by_key(|at| distance(&ranges[at - 1].end, &ranges[*at].start)).unwrap_or(1);
-        ranges[at - 1].end = ranges.remove(at).end;
-    }
 }
 
 fn are_too_many(ranges: &[LeaseRange]) -> bool {

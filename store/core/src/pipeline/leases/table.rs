@@ -24,6 +24,7 @@ use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
 use braid_world::{sabotage, world};
 
 use super::lease::{LeaseTransition, RenewOutcome, RevokeAttempt, TrackedLease, end};
+use super::ranges::omit_stored_ranges;
 pub use clock::{BEFORE_ANY_LOSS, CONFIRM_INTERVAL_MS, LeaseClock};
 use timers::LeaseTimers;
 
@@ -174,8 +175,14 @@ impl LeaseTable {
             }
             (None, None) => None,
         };
+        let mut logged = LeaseRow { id, lease: row, keeps_ranges: false };
+        // The clock has this revision once `Gate::Since0_8` is open. A replica of the previous release would drop the stored ranges.
+        let is_gate_open = self.clock.ended_below.is_some();
+        if let Some(before) = before.as_ref().filter(|_| is_gate_open && transition == LeaseTransition::Changed) {
+            omit_stored_ranges(&mut logged, before);
+        }
         self.in_flight.push_back(InFlightLeaseChange { seq, id, before, transition });
-        LeaseRow { id, lease: row }
+        logged
     }
 
     /// Notes that every item up to `seq` is applied, at `now`. Returns what has happened to each lease, in order.

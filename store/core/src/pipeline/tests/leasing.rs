@@ -14,6 +14,7 @@ use crate::pipeline::{BarrierCondition, LeaseCommand, RegisterOutcome};
 mod contended;
 mod large;
 mod overdue;
+mod scattered;
 mod unreadable;
 
 const SECOND: u64 = 1_000;
