@@ -23,7 +23,6 @@ use braid_store_client::stores::connection::StoreStreamError;
 use braid_world::backoff::Backoff;
 use braid_world::clocks::MonotonicTime;
 use futures::future::join_all;
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// The pause after a check that has passed. Each such check costs two handshakes.
@@ -42,16 +41,8 @@ pub struct ConnectionCheck {
 }
 
 impl ConnectionCheck {
-    /// Repeats the check until `stop` is set.
-    pub async fn run(self, mut stop: watch::Receiver<bool>) {
-        tokio::select! {
-            biased;
-            _ = stop.changed() => {}
-            () = self.repeat() => {}
-        }
-    }
-
-    async fn repeat(&self) {
+    /// Repeats the check for ever.
+    pub async fn run(self) {
         let (mut pause, mut backoff) = (INTERVAL, BACKOFF);
         let mut witness_connections: Vec<PoolPeer> = Vec::new();
         loop {

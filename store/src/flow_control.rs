@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use braid_host::{ByteRateLimiter, Host};
 use braid_proto::slow_thresholds::SATURATED_SYNC_MS;
-use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::engine::{CompactionDebt, WriteStallMonitor};
@@ -95,8 +94,8 @@ impl FlowController {
     }
 }
 
-/// Checks the compaction of `host`'s data once a second, and sets the limit of `flow`, until `stop` is set.
-pub async fn run(host: Arc<Host>, flow: Arc<FlowController>, mut stop: watch::Receiver<bool>) {
+/// Checks the compaction of `host`'s data once a second, and sets the limit of `flow`.
+pub async fn run(host: Arc<Host>, flow: Arc<FlowController>) {
     let mut pressure = WriteStallMonitor::default();
     let mut brake = WriteRateLimit::default();
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
@@ -104,11 +103,7 @@ pub async fn run(host: Arc<Host>, flow: Arc<FlowController>, mut stop: watch::Re
     let mut last = Instant::now();
     let mut free = FREE_CHECKS;
     loop {
-        tokio::select! {
-            biased;
-            _ = stop.changed() => return,
-            _ = ticks.tick() => {}
-        }
+        ticks.tick().await;
         let debt = pressure.check(&host.db());
         let seconds = last.elapsed().as_secs_f64().max(f64::MIN_POSITIVE);
         last = Instant::now();
@@ -284,8 +279,8 @@ mod tests {
             assert!(is_put(&store.put(1, &format!("file {n}"), 1).await));
             db.flush_cf(latest).expect("flushed");
         }
-        let (stop, stopped) = watch::channel(false);
-        let flow = tokio::spawn(run(Arc::clone(&store.host), Arc::clone(&store.context.flow), stopped));
+        let mut tasks = crate::tasks::StoreTasks::default();
+        tasks.spawn("throttle puts", run(Arc::clone(&store.host), Arc::clone(&store.context.flow)));
         until("puts are slowed down", async || store.context.flow.pace.is_limited()).await;
 
         // More than can get through while a put waits.
@@ -303,8 +298,7 @@ mod tests {
         db.compact_range_cf(latest, None::<&[u8]>, None::<&[u8]>);
         until("it has caught up", async || !store.context.flow.pace.is_limited()).await;
         assert!(is_put(&store.put(1, "at once", 1).await));
-        stop.send(true).expect("it runs");
-        flow.await.expect("ended");
+        tasks.stop().await;
         store.close().await;
     }
 }

@@ -12,8 +12,8 @@ use braid_host::liveness::stall_detector::HostComponent;
 use braid_placement_client::PlacementClient;
 use braid_world::clocks::MonotonicTime;
 use braid_world::sabotage;
-use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::sync::Notify;
+use tokio::time::sleep;
 
 use crate::region::StoreContext;
 
@@ -26,12 +26,12 @@ pub async fn run(
     context: Arc<StoreContext>,
     placement: Arc<PlacementClient>,
     heartbeat_trigger: Arc<Notify>,
-    mut stop: watch::Receiver<bool>,
 ) {
     let (mut contact, mut complaint) = (SequencerContact::default(), None);
     host.stall_detector().record_progress(HostComponent::Sequencer, MonotonicTime::monotonic());
     let mut epoch = 0;
-    while timeout(CHECK_EVERY, stop.changed()).await.is_err() {
+    loop {
+        sleep(CHECK_EVERY).await;
         // A new sequencer is a new placement leader, which does not know this store's regions yet.
         let previous = std::mem::replace(&mut epoch, context.sequencer.max_seen_revision().0);
         if previous != 0 && previous != epoch {

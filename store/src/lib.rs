@@ -10,7 +10,7 @@
 //!
 //! Dependencies between the modules, from the top:
 //!
-//! - `store` puts everything together; `state_machine` is called by the host, `service` by everybody else.
+//! - `store` puts everything together, and starts the `tasks`; `state_machine` is called by the host, `service` by everybody else.
 //! - Modules that work with regions: `read`, `frontier`, `leases`, `two_phase`, `merge`, `admin`, `watch`, `hash`, `backup`, `restore`,
 //!   `reports`.
 //! - `request_scope`: whether a peer may answer for some keys now. The only way from a request to a region's data.
@@ -64,6 +64,7 @@ mod service;
 mod state_machine;
 mod store;
 mod sync;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod two_phase;

@@ -43,7 +43,7 @@ impl RegionRegistry {
         }
     }
 
-    pub fn context(&self) -> &StoreContext {
+    pub fn context(&self) -> &Arc<StoreContext> {
         &self.context
     }
 

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use braid_host::Host;
 use braid_host::liveness::store_liveness::MonotonicTime;
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use crate::region::StoreContext;
 
@@ -16,13 +15,11 @@ const PAUSES_MS: [u64; 7] = [23, 97, 41, 109, 59, 31, 79];
 /// The pause while there are no requests.
 const IDLE_PAUSE_MS: u64 = 250;
 
-pub async fn run(host: Arc<Host>, context: Arc<StoreContext>, mut stop: watch::Receiver<bool>) {
+pub async fn run(host: Arc<Host>, context: Arc<StoreContext>) {
     let waits = host.queue_delays();
     for pause in PAUSES_MS.into_iter().cycle() {
         let due = Instant::now() + Duration::from_millis(waits.of_request().map_or(IDLE_PAUSE_MS, |_| pause));
-        if timeout_at(due, stop.changed()).await.is_ok() {
-            return;
-        }
+        sleep_until(due).await;
         let now = MonotonicTime::monotonic();
         if context.has_requests.swap(false, Ordering::Relaxed) {
             waits.record_work(now);
@@ -40,8 +37,8 @@ mod tests {
     #[tokio::test]
     async fn a_runtime_that_is_kept_busy_shows_for_as_long_as_there_are_requests() {
         let (store, begun) = (TestStore::open(1), Instant::now());
-        let (stop, stopped) = watch::channel(false);
-        let samples = tokio::spawn(run(Arc::clone(&store.host), Arc::clone(&store.context), stopped));
+        let mut tasks = crate::tasks::StoreTasks::default();
+        tasks.spawn("measure waits for a CPU", run(Arc::clone(&store.host), Arc::clone(&store.context)));
         for has_requests in [true, false] {
             while if has_requests { store.host.pace().wait_ms < 100 } else { store.host.pace().wait_ms > 0 } {
                 if has_requests {
@@ -53,8 +50,7 @@ mod tests {
                 assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", store.host.pace());
             }
         }
-        stop.send_replace(true);
-        samples.await.expect("it ends");
+        tasks.stop().await;
         store.close().await;
     }
 }

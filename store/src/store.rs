@@ -15,10 +15,11 @@ use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
 use braid_world::clocks::MonotonicTime;
 use braid_world::usage::UsageSampler;
+use braid_world::world;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch as signal};
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::JoinError;
 use tokio::time::Instant;
 
 use crate::admin::AdminExecutor;
@@ -26,6 +27,7 @@ use crate::busy_time::{BusyPeak, ReadTime};
 use crate::connection_check::ConnectionCheck;
 use crate::disk::compaction::{self, CompactionWorker};
 use crate::disk::space::{self, SpaceLimits, SpaceMonitor};
+use crate::engine::tuning::{EngineMemory, run_tuner};
 use crate::engine::{self, CompactionBoundary, EngineOptions};
 use crate::flow_control::{self, FlowController};
 use crate::health_check;
@@ -37,11 +39,12 @@ use crate::read_pool::ReadPool;
 use crate::region::{ActiveRegions, DirtyRegions, MergeRedirects, StoreCommitGroups, StoreContext, replace_peer};
 use crate::regions::RegionRegistry;
 use crate::reports::RegionReporter;
+use crate::runtime_latency;
 use crate::service::{LocalRegions, RegionStoreService};
 use crate::state_machine::KvStateMachine;
+use crate::tasks::StoreTasks;
 use crate::two_phase;
 use crate::watch::{self, FeedHandle, RegionWatchService, WatchPublisher};
-use braid_world::world;
 
 /// Stores drop history one after the other: each waits for this long, times its id modulo the number of turns.
 const COMPACTION_STAGGER: Duration = Duration::from_secs(3);
@@ -51,7 +54,7 @@ const COMPACTION_TURNS: u64 = 5;
 pub struct StoreConfig {
     pub dir: PathBuf,
     pub cluster_id: ClusterId,
-    /// Its id, assigned by placement.
+    /// The store's id, assigned by placement.
     pub store_id: StoreId,
     /// Raft workers; each region belongs to one.
     pub workers: usize,
@@ -72,7 +75,7 @@ pub struct StoreConfig {
     pub log_purge_bytes: u64,
     /// Log entries of a region that are kept for lagging followers. Beyond that, a follower needs a raft snapshot.
     pub log_keep_entries: u64,
-    /// The same in bytes.
+    /// Bytes of a region's log entries that are kept for lagging followers.
     pub log_keep_bytes: u64,
     /// This store's own ceiling for the cluster's `move-bytes-per-second`. `None` or 0: none.
     pub snapshot_bytes_per_second: Option<u64>,
@@ -83,15 +86,15 @@ pub struct StoreConfig {
 /// The condition of a store, as clients see it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreCondition {
-    /// Bytes of its data, in files and in memory: what the quota counts.
+    /// Bytes of the store's data, in files and in memory: what the quota counts.
     pub data_bytes: u64,
-    /// Bytes that it can hold: the size of its disk, or its quota if that is lower.
+    /// Bytes that the store can hold: the size of the disk, or the quota if that is lower.
     pub capacity_bytes: u64,
     /// Regions whose data here cannot be read.
     pub damaged_regions: usize,
     /// Regions whose peer here knows no leader.
     pub leaderless_regions: usize,
-    /// Why it cannot finish requests, if so.
+    /// Why the store cannot finish requests, if so.
     pub unfit: Option<&'static str>,
 }
 
@@ -116,22 +119,18 @@ pub struct Store {
     regions: Arc<RegionRegistry>,
     local: Arc<LocalRegions>,
     orders: Arc<AdminExecutor>,
-    cluster: Arc<RegionClient>,
     compaction: Arc<CompactionWorker>,
     addresses: AddressBook,
     /// Triggers a heartbeat.
     heartbeat_trigger: Arc<Notify>,
-    stop: signal::Sender<bool>,
-    rejected: signal::Receiver<String>,
-    /// The tasks that end after `stop`, in the order in which a stop waits for them.
-    tasks: Vec<JoinHandle<()>>,
-    publisher: Arc<WatchPublisher>,
-    space: Arc<SpaceMonitor>,
+    /// Why placement rejects this store; empty if placement does not.
+    rejected: signal::Sender<String>,
+    tasks: StoreTasks,
 }
 
 impl Store {
     /// Opens the directory, and starts its regions and the heartbeat. `cluster` is how this process reaches all regions; the store's own
-    /// are added to it.
+    /// regions are added to `cluster`.
     ///
     /// # Errors
     /// The directory belongs to another store or cluster, is in use, damaged or full.
@@ -143,8 +142,9 @@ impl Store {
         transport: Arc<dyn Transport>,
         addresses: AddressBook,
     ) -> Result<Self, OpenError> {
-        let context = store_context(&config, sequencer, &cluster);
-        let (space, publisher) = (Arc::clone(&context.space), Arc::clone(&context.hooks.publisher));
+        let space = SpaceMonitor::new(config.dir.clone(), config.space);
+        let context = Arc::new(store_context(space, config.lease_bytes_max, sequencer, &cluster));
+        let publisher = &context.hooks.publisher;
         let engine =
             EngineOptions { block_cache_bytes: config.block_cache_bytes, memtable_bytes: config.memtable_bytes };
         let regions = Arc::new(RegionRegistry::new(Arc::clone(&context)));
@@ -156,37 +156,66 @@ impl Store {
         context.has_lost_writes.store(has_lost_writes, std::sync::atomic::Ordering::Release);
         let host = Arc::new(world::off_thread(move || Host::open(host_config, machine, transport)).await??);
         publisher.attach_host(&host);
-        space.attach(&host);
+        context.space.attach(&host);
         let orders = Arc::new(AdminExecutor::new(config.store_id, Arc::clone(&host), Arc::clone(&regions)));
         let local = Arc::new(LocalRegions::new(Arc::clone(&regions)));
         cluster.add_local(config.store_id, Arc::clone(&local) as Arc<dyn RegionService>);
-        let news = Arc::new(Notify::new());
-        let compaction = Arc::new(start_compaction(config.store_id, &host, &context, Arc::clone(&news))?);
+        let heartbeat_trigger = Arc::new(Notify::new());
+        let compaction = Arc::new(start_compaction(config.store_id, &host, &context, Arc::clone(&heartbeat_trigger))?);
         compaction.attach_regions(&regions);
-        let (stop, stopped) = signal::channel(false);
-        let flow = tokio::spawn(flow_control::run(Arc::clone(&host), Arc::clone(&context.flow), stopped.clone()));
-        let disk_check = tokio::spawn(space::run_monitor(Arc::clone(&host), Arc::clone(&context), stopped.clone()));
-        tokio::spawn(replace_peer::remove_lost_peers(Arc::downgrade(&host), Arc::clone(&context), stopped.clone()));
-        let fitness = tokio::spawn(health_check::run(
-            Arc::clone(&host),
-            Arc::clone(&context),
-            Arc::clone(&placement),
-            Arc::clone(&news),
-            stopped.clone(),
-        ));
-        let wait = tokio::spawn(crate::runtime_latency::run(Arc::clone(&host), Arc::clone(&context), stopped.clone()));
-        let (refuse, rejected) = signal::channel(String::new());
-        let heartbeat = HeartbeatWorker {
-            rejected: refuse,
-            cluster_id: config.cluster_id,
-            store_id: config.store_id,
-            host: Arc::clone(&host),
-            regions: Arc::clone(&regions),
-            context,
-            compaction: Arc::clone(&compaction),
-            trigger: Arc::clone(&news),
-            placement: Arc::clone(&placement),
-            addresses: addresses.clone(),
+        metrics::counter!("braid_store_lock_waits_total").increment(0);
+        let mut store = Self {
+            config,
+            host,
+            regions,
+            local,
+            orders,
+            compaction,
+            addresses,
+            heartbeat_trigger,
+            rejected: signal::Sender::default(),
+            tasks: StoreTasks::default(),
+        };
+        store.start_tasks(placement);
+        Ok(store)
+    }
+
+    /// Starts all background tasks. Their order is fixed, because a simulation runs tasks in the order of their start.
+    fn start_tasks(&mut self, placement: Arc<PlacementClient>) {
+        let (heartbeat, mut vitals) = (self.heartbeat_worker(Arc::clone(&placement)), self.vitals());
+        let Self { config, host, regions, heartbeat_trigger, tasks, .. } = self;
+        let (store_id, context) = (config.store_id, regions.context());
+        tasks.spawn("throttle puts", flow_control::run(host.clone(), context.flow.clone()));
+        tasks.spawn_graceful("monitor disk space", |stop| space::run_monitor(host.clone(), context.clone(), stop));
+        tasks.spawn("remove lost peers", replace_peer::remove_lost_peers(Arc::downgrade(host), context.clone()));
+        let health = health_check::run(host.clone(), context.clone(), placement.clone(), heartbeat_trigger.clone());
+        tasks.spawn("detect stalls", health);
+        tasks.spawn("measure waits for a CPU", runtime_latency::run(host.clone(), context.clone()));
+        tasks.spawn_graceful("count keys", |stop| key_counts::maintain(host.clone(), regions.clone(), stop));
+        tasks.spawn("tick locks and leases", two_phase::tick(regions.clone(), context.clone()));
+        tasks.spawn("flush watch feeds", watch::run(context.hooks.publisher.clone()));
+        tasks.spawn_graceful("send heartbeats", |stop| heartbeat.run(stop));
+        let connections = ConnectionCheck { store_id, host: host.clone(), cluster: context.cluster.clone() };
+        tasks.spawn("check new connections", connections.run());
+        let (memory, space) = (engine_memory(config), context.space.clone());
+        tasks.spawn_graceful("tune RocksDB", |stop| run_tuner(host.db(), memory, move || space.sizes().1, stop));
+        let reporter = Reporter { store_id: store_id.0, ..Reporter::default() };
+        let step = move || InsightStep { vitals: vitals(), ..InsightStep::default() };
+        tasks.spawn("report vitals", report_steps(placement, config.cluster_id, reporter, step));
+    }
+
+    fn heartbeat_worker(&self, placement: Arc<PlacementClient>) -> HeartbeatWorker {
+        HeartbeatWorker {
+            rejected: self.rejected.clone(),
+            cluster_id: self.config.cluster_id,
+            store_id: self.config.store_id,
+            host: Arc::clone(&self.host),
+            regions: Arc::clone(&self.regions),
+            context: Arc::clone(self.regions.context()),
+            compaction: Arc::clone(&self.compaction),
+            trigger: Arc::clone(&self.heartbeat_trigger),
+            placement,
+            addresses: self.addresses.clone(),
             reports: RegionReporter::default(),
             quotas: QuotaMeter::default(),
             beats: 0,
@@ -194,51 +223,7 @@ impl Store {
             downtimes: StoreDowntimes::default(),
             stores_version: 0,
             cpu: CpuMeter::default(),
-        };
-        let counts = tokio::spawn(key_counts::maintain(Arc::clone(&host), Arc::clone(&regions), stopped.clone()));
-        let ticker =
-            tokio::spawn(two_phase::tick(Arc::clone(&regions), Arc::clone(&heartbeat.context), stopped.clone()));
-        let flushes = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
-        let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
-        let mut tasks = vec![heartbeat, ticker, flushes, flow, disk_check, fitness, counts, wait];
-        metrics::counter!("braid_store_lock_waits_total").increment(0);
-        let connection_check =
-            ConnectionCheck { store_id: config.store_id, host: Arc::clone(&host), cluster: Arc::clone(&cluster) };
-        tasks.push(tokio::spawn(connection_check.run(stopped.clone())));
-        tasks.push(start_tuner(&config, &host, Arc::clone(&space), stopped));
-        let mut store = Self {
-            config,
-            host,
-            regions,
-            local,
-            orders,
-            cluster,
-            compaction,
-            addresses,
-            heartbeat_trigger: news,
-            stop,
-            rejected,
-            tasks,
-            publisher,
-            space,
-        };
-        store.report_vitals(placement);
-        Ok(store)
-    }
-
-    /// Starts the task that reports the store's last hour.
-    fn report_vitals(&mut self, placement: Arc<PlacementClient>) {
-        let (mut vitals, mut stopped) = (self.vitals(), self.stop.subscribe());
-        let reporter = Reporter { store_id: self.config.store_id.0, ..Reporter::default() };
-        let take = move || InsightStep { vitals: vitals(), ..InsightStep::default() };
-        let reports = report_steps(placement, self.config.cluster_id, reporter, take);
-        self.tasks.push(tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                _ = stopped.changed() => {}
-                () = reports => {}
-            }
-        }));
+        }
     }
 
     pub fn store_id(&self) -> StoreId {
@@ -247,7 +232,7 @@ impl Store {
 
     /// Resolves with the reason when placement rejects this store: it was removed, or another process uses its directory or a copy of it.
     pub fn rejected(&self) -> impl Future<Output = String> + Send + use<> {
-        let mut rejected = self.rejected.clone();
+        let mut rejected = self.rejected.subscribe();
         async move {
             let why = rejected.wait_for(|why| !why.is_empty()).await.map(|why| why.clone());
             match why {
@@ -258,12 +243,12 @@ impl Store {
         }
     }
 
-    /// Its regions, for callers in the same process.
+    /// The store's regions, for callers in the same process.
     pub fn local(&self) -> Arc<dyn RegionService> {
         Arc::clone(&self.local) as Arc<dyn RegionService>
     }
 
-    /// Its regions, for other processes.
+    /// The store's regions, for other processes.
     pub fn service(&self) -> RegionStoreService {
         RegionStoreService::new(
             self.config.cluster_id,
@@ -271,18 +256,18 @@ impl Store {
             Arc::clone(&self.regions),
             Arc::clone(&self.local),
             Arc::clone(&self.orders),
-            self.stop.subscribe(),
+            self.tasks.stop_signal(),
         )
     }
 
-    /// The events of its regions, for proxies in other processes.
+    /// The events of the store's regions, for proxies in other processes.
     pub fn watch_service(&self) -> RegionWatchService {
-        RegionWatchService::new(self.config.cluster_id, self.config.store_id, Arc::clone(&self.publisher))
+        RegionWatchService::new(self.config.cluster_id, self.config.store_id, Arc::clone(self.regions.publisher()))
     }
 
-    /// The events of its regions, for a caller in the same process that gives its orders one by one. A proxy uses [`Self::local`].
+    /// The events of the store's regions, for a caller in the same process that gives orders one by one. A proxy uses [`Self::local`].
     pub fn watch(&self) -> FeedHandle {
-        self.publisher.connect()
+        self.regions.publisher().connect()
     }
 
     /// Serves leases before placement has said that the cluster is open. For tests of stores without placement.
@@ -290,7 +275,7 @@ impl Store {
         self.regions.context().lease_clock.on_heartbeat(true, None);
     }
 
-    /// Receives its raft messages.
+    /// Receives the store's raft messages.
     pub fn inbound(&self) -> Arc<dyn Inbound> {
         self.host.inbound()
     }
@@ -298,7 +283,7 @@ impl Store {
     /// Returns a function that reads the store's condition, without keeping the store open. After a stop it returns the default.
     pub fn condition(&self) -> impl Fn() -> StoreCondition + Send + Sync + use<> {
         let (host, regions, space) =
-            (Arc::downgrade(&self.host), Arc::downgrade(&self.regions), Arc::clone(&self.space));
+            (Arc::downgrade(&self.host), Arc::downgrade(&self.regions), Arc::clone(&self.regions.context().space));
         move || {
             let (Some(host), Some(regions)) = (host.upgrade(), regions.upgrade()) else {
                 return StoreCondition::default();
@@ -356,11 +341,9 @@ impl Store {
 
     /// Stops without handing over leaders. For a cluster that stops as a whole, where no other store could take them.
     pub async fn close(self) {
-        _ = self.stop.send(true);
-        for task in self.tasks {
-            _ = task.await;
-        }
-        self.cluster.remove_local(self.config.store_id);
+        // The tasks use the host, so they end first.
+        self.tasks.stop().await;
+        self.regions.context().cluster.remove_local(self.config.store_id);
         let (host, compaction) = (self.host, self.compaction);
         let ended = world::off_thread(move || {
             // First, so that the data is synced even if the process does not wait for the rest.
@@ -374,25 +357,25 @@ impl Store {
     }
 }
 
-fn store_context(
-    config: &StoreConfig,
+/// The state that the regions of a store share, at the store's start.
+pub(crate) fn store_context(
+    space: SpaceMonitor,
+    lease_bytes_max: u64,
     sequencer: Arc<RevisionClient>,
     cluster: &Arc<RegionClient>,
-) -> Arc<StoreContext> {
-    let space = Arc::new(SpaceMonitor::new(config.dir.clone(), config.space));
-    let boundary = Arc::new(CompactionBoundary::default());
+) -> StoreContext {
     let dirty_regions = Arc::new(DirtyRegions::new());
     let publisher = WatchPublisher::new(Arc::clone(&sequencer), Arc::clone(&dirty_regions), cluster.budget().clone());
-    Arc::new(StoreContext {
+    StoreContext {
         sequencer,
         runtime: Handle::current(),
-        space,
-        boundary,
+        space: Arc::new(space),
+        boundary: Arc::new(CompactionBoundary::default()),
         commit_groups: StoreCommitGroups::default(),
         cluster: Arc::clone(cluster),
         started: Instant::now(),
         lease_clock: Default::default(),
-        lease_bytes_max: config.lease_bytes_max,
+        lease_bytes_max,
         are_leases_full: false.into(),
         has_lost_writes: false.into(),
         active: ActiveRegions::default(),
@@ -407,36 +390,29 @@ fn store_context(
         cache_misses: 0.into(),
         has_requests: false.into(),
         hooks: PerStore { publisher, revocations: Arc::default() },
-    })
+    }
 }
 
-/// Starts the thread that frees disk space. It notifies `news` when a pass has ended.
+/// Starts the thread that frees disk space. The end of each pass triggers a heartbeat.
 fn start_compaction(
     store: StoreId,
     host: &Host,
     context: &StoreContext,
-    news: Arc<Notify>,
+    trigger: Arc<Notify>,
 ) -> Result<CompactionWorker, OpenError> {
     let delay = COMPACTION_STAGGER * (store.0 % COMPACTION_TURNS) as u32;
     let grace = world::span(compaction::grace(election_timing::current()));
     let started =
-        CompactionWorker::start(host.db(), Arc::clone(&context.boundary), grace, delay, move || news.notify_one());
+        CompactionWorker::start(host.db(), Arc::clone(&context.boundary), grace, delay, move || trigger.notify_one());
     started.map_err(OpenError::Thread)
 }
 
-/// Starts the task that adapts RocksDB's settings to the size of the data.
-fn start_tuner(
-    config: &StoreConfig,
-    host: &Host,
-    space: Arc<SpaceMonitor>,
-    stop: signal::Receiver<bool>,
-) -> JoinHandle<()> {
-    let memory = engine::tuning::EngineMemory {
+fn engine_memory(config: &StoreConfig) -> EngineMemory {
+    EngineMemory {
         block_cache: config.block_cache_bytes as u64,
         memtable: config.memtable_bytes as u64,
         memtable_max: config.memtable_bytes_max as u64,
-    };
-    tokio::spawn(engine::tuning::run_tuner(host.db(), memory, move || space.sizes().1, stop))
+    }
 }
 
 fn host_config(config: &StoreConfig) -> HostConfig {

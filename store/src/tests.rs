@@ -20,20 +20,14 @@ use braid_store_client::RegionClient;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tempfile::TempDir;
-use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::busy_time::{BusyPeak, ReadTime};
 use crate::disk::space::{SpaceLimits, SpaceMonitor};
-use crate::engine::{CompactionBoundary, EngineOptions, buffer};
-use crate::flow_control::FlowController;
-use crate::hooks::PerStore;
-use crate::read_pool::ReadPool;
-use crate::region::{ActiveRegions, DirtyRegions, MergeRedirects, StoreContext};
+use crate::engine::{EngineOptions, buffer};
+use crate::region::StoreContext;
 use crate::regions::RegionRegistry;
 use crate::service::LocalRegions;
 use crate::state_machine::KvStateMachine;
-use crate::watch::WatchPublisher;
 use braid_world::world;
 
 pub const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
@@ -100,35 +94,11 @@ impl TestStore {
         let auth_version = Arc::<AtomicU64>::default();
         let counter = Arc::new(Counter(Mutex::new(1), Arc::clone(&auth_version)));
         let sequencer = RevisionClient::start(RevisionClientConfig::new(1, 80), Arc::clone(&placement), Some(counter));
-        let dirty_regions = Arc::new(DirtyRegions::new());
-        let publisher = WatchPublisher::new(Arc::clone(&sequencer), Arc::clone(&dirty_regions), Default::default());
+        let space = SpaceMonitor::new(dir.path().into(), SpaceLimits { quota_bytes: 0, free_bytes_min: 1 << 10 });
+        let cluster = RegionClient::connect(ClusterId(80), placement);
         let context = Arc::new(StoreContext {
-            sequencer,
-            runtime: Handle::current(),
-            space: Arc::new(SpaceMonitor::new(
-                dir.path().into(),
-                SpaceLimits { quota_bytes: 0, free_bytes_min: 1 << 10 },
-            )),
-            boundary: Arc::new(CompactionBoundary::default()),
-            commit_groups: Default::default(),
-            cluster: RegionClient::connect(ClusterId(80), placement),
-            started: Instant::now(),
             lease_clock: crate::region::SharedLeaseClock::always_confirmed(),
-            lease_bytes_max: 2 * braid_store_core::pipeline::LEASE_BYTES,
-            are_leases_full: false.into(),
-            has_lost_writes: false.into(),
-            active: ActiveRegions::default(),
-            dirty_regions,
-            merged_regions: MergeRedirects::default(),
-            flow: Arc::new(FlowController::default()),
-            busy_peak: BusyPeak::default(),
-            read_time: ReadTime::default(),
-            log_hangs: false.into(),
-            reads_hit_tombstones: false.into(),
-            read_pool: ReadPool::default(),
-            cache_misses: 0.into(),
-            has_requests: false.into(),
-            hooks: PerStore { publisher, revocations: Arc::default() },
+            ..crate::store::store_context(space, 2 * braid_store_core::pipeline::LEASE_BYTES, sequencer, &cluster)
         });
         let region = |id| Region {
             id,

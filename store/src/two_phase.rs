@@ -15,7 +15,7 @@ use braid_store_core::epoch;
 use braid_store_core::pipeline::{CONFIRM_INTERVAL_MS, TxnOutcome};
 use braid_world::backoff::Backoff;
 use bytes::Bytes;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::MissedTickBehavior;
 
 use crate::region::{RegionPeer, StoreContext, refusal};
@@ -35,16 +35,13 @@ const DELIVER_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
 /// Pause before each question about a lock that blocks writes.
 const POLL_BACKOFF: Backoff = Backoff::from_millis(10, 100);
 
-/// Ticks every region that has locks or leases, until `stop` is set.
-pub async fn tick(regions: Arc<RegionRegistry>, context: Arc<StoreContext>, mut stop: watch::Receiver<bool>) {
+/// Ticks every region that has locks or leases.
+pub async fn tick(regions: Arc<RegionRegistry>, context: Arc<StoreContext>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            biased;
-            _ = stop.changed() => return,
-            _ = ticks.tick() => context.confirm_lease_clock().await,
-        }
+        ticks.tick().await;
+        context.confirm_lease_clock().await;
         regions.ticking().iter().for_each(|region| region.tick());
     }
 }

@@ -32,7 +32,7 @@ use braid_store_client::RequestContext;
 use braid_store_client::route_table::Route;
 use braid_store_core::pipeline::busy;
 use braid_world::backoff::Backoff;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{RegionPeer, StoreContext};
@@ -140,9 +140,9 @@ fn successors(peers: &[Peer], own: u64, turn: u32) -> Vec<&Peer> {
     others
 }
 
-/// Has regions remove the peers that `host` has given up, until none is missed or `stop` changes. When a peer is removed, placement says
-/// when nobody relies on it any more.
-pub async fn remove_lost_peers(host: Weak<Host>, context: Arc<StoreContext>, mut stop: watch::Receiver<bool>) {
+/// Has regions remove the peers that `host` has given up, until none is missed. After a peer is removed, placement says when no
+/// region relies on that peer any more.
+pub async fn remove_lost_peers(host: Weak<Host>, context: Arc<StoreContext>) {
     let mut removed: HashSet<RegionId> = HashSet::new();
     loop {
         let missed = host.upgrade().map_or_else(Vec::new, |host| host.lost_peers());
@@ -153,19 +153,11 @@ pub async fn remove_lost_peers(host: Weak<Host>, context: Arc<StoreContext>, mut
             let Some(unfit) = UnusablePeer::of(&region, peer).filter(|unfit| !removed.contains(&unfit.region())) else {
                 continue;
             };
-            tokio::select! {
-                biased;
-                _ = stop.changed() => return,
-                done = remove(&context.cluster, &unfit) => if done {
-                    removed.insert(unfit.region());
-                },
+            if remove(&context.cluster, &unfit).await {
+                removed.insert(unfit.region());
             }
         }
-        tokio::select! {
-            biased;
-            _ = stop.changed() => return,
-            () = sleep(PAUSE) => {}
-        }
+        sleep(PAUSE).await;
     }
 }
 

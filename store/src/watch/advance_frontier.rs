@@ -27,7 +27,6 @@ use braid_store_core::pipeline::not_found;
 use braid_world::invariant::{Invariant, broken};
 use braid_world::sabotage;
 use rustc_hash::{FxHashMap, FxHashSet};
-use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::WatchPublisher;
@@ -128,14 +127,14 @@ impl FrontierFlushState {
     }
 }
 
-pub async fn run(publisher: Arc<WatchPublisher>, mut stop: watch::Receiver<bool>) {
+/// Flushes the feeds on request, and at every tick.
+pub async fn run(publisher: Arc<WatchPublisher>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let ticked = tokio::select! {
             biased;
-            _ = stop.changed() => return,
-            // Before kicks, because a busy store always has another one.
+            // Before requests, because a busy store always has another one.
             _ = ticks.tick() => true,
             () = publisher.flush_requested.notified() => false,
         };
@@ -149,11 +148,7 @@ pub async fn run(publisher: Arc<WatchPublisher>, mut stop: watch::Receiver<bool>
             pause_after(flushes.weight, begun.elapsed())
         };
         if !pause.is_zero() {
-            tokio::select! {
-                biased;
-                _ = stop.changed() => return,
-                () = sleep(pause) => {}
-            }
+            sleep(pause).await;
         }
         // A busy store always has another request, and the feeds that this flush has woken may wait for this thread.
         tokio::task::consume_budget().await;
