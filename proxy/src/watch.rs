@@ -2,16 +2,16 @@
 //! why.
 //!
 //! The service speaks etcd's protocol with clients and knows nothing about regions. The hub knows the regions and nothing about clients'
-//! streams. [`EventSource`] is the interface between them.
+//! streams. [`EventSource`] is the interface between them. Each watch has a *subscription* at the hub, and the hub has *follows* at stores.
 
 pub mod batch;
+mod feed_connection;
 pub mod hub;
 mod inbox;
 pub mod merge;
 pub mod service;
 pub mod session;
 pub mod shards;
-mod upstream;
 pub mod wire;
 
 use std::sync::Arc;

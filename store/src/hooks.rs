@@ -14,7 +14,7 @@ use crate::region::{RegionHooks, RegionPeer};
 use crate::regions::RegionRegistry;
 use crate::two_phase;
 use crate::watch::WatchPublisher;
-use crate::watch::subscriptions::RegionSubscriptions;
+use crate::watch::region_follows::RegionFollows;
 
 pub struct PerStore {
     /// Sends the events of its regions to watches.
@@ -25,7 +25,7 @@ pub struct PerStore {
 
 #[derive(Default)]
 pub struct PerRegion {
-    subscriptions: RegionSubscriptions,
+    follows: RegionFollows,
     replica_frontier: ReplicaFrontier,
     follower_reads: FollowerReads,
     merge_driver: MergeDriverLock,
@@ -33,8 +33,8 @@ pub struct PerRegion {
 
 impl RegionPeer {
     /// The follows of this region, which receive what is applied.
-    pub fn subscriptions(&self) -> &RegionSubscriptions {
-        &self.hooks().subscriptions
+    pub fn follows(&self) -> &RegionFollows {
+        &self.hooks().follows
     }
 
     /// The region's frontier, as far as this replica has been told.
@@ -93,17 +93,17 @@ impl RegionHooks for RegionPeer {
     }
 
     fn is_watched(&self) -> bool {
-        self.subscriptions().any()
+        self.follows().any()
     }
 
     fn publish_after_revisions(&self) {
-        if self.subscriptions().any() {
+        if self.follows().any() {
             self.context().hooks.publisher.on_revisions();
         }
     }
 
     fn publish_frontier(&self) {
-        if self.subscriptions().any() {
+        if self.follows().any() {
             self.context().hooks.publisher.on_applied();
         }
     }

@@ -102,7 +102,7 @@ fn rejection(region: &RegionPeer, first: i64, is_late: bool) -> Option<BoxFuture
         "An earlier restore was not completed, or clients are using the cluster: restart with empty data \
          directories, and admit clients only after the restore completes"
             .to_owned()
-    } else if region.subscriptions().any() {
+    } else if region.follows().any() {
         format!("{WATCHED}: stop that client, and admit clients only after the restore completes")
     } else {
         return None;

@@ -1,11 +1,13 @@
 //! The store's side of watches: sends proxies what happens in the regions that are led here (`docs/decisions/0005-watch.md`).
 //!
 //! ```text
-//!  proxy ─ WatchOrder ─► FeedHandle ─► subscribe ┬─► catch_up          past events, from disk, on threads that may block
-//!    ▲                                           ▼
-//!    │                                     subscriptions ◄── apply     new events, on the apply thread
-//!    └── WatchFeed ◄── feed ◄────────────────────┴── advance_frontier  frontiers, after the events that they cover
+//!  proxy ─ WatchOrder ─► FeedHandle ─► begin_follow ┬─► catch_up          past events, from disk, on threads that may block
+//!    ▲                                              ▼
+//!    │                                        region_follows ◄── apply    new events, on the apply thread
+//!    └── WatchFeed ◄── feed ◄───────────────────────┴── advance_frontier  frontiers, after the events that they cover
 //! ```
+//!
+//! A *follow* is a proxy's order for the events of a key range in one region. A *feed* carries the events of all follows of one connection.
 //!
 //! Deliberately absent: merging regions and holding events back, which the proxy does; and deadlines. A proxy that does not read is left
 //! alone until its queue is full; then its follows end.
@@ -20,9 +22,9 @@ mod interval_tree;
 mod pending_frontiers;
 mod promised_frontiers;
 mod read_ahead;
+pub mod region_follows;
 mod revision_poll;
 mod service;
-pub mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
@@ -50,7 +52,7 @@ use crate::region::{DirtyRegions, RegionPeer};
 use crate::regions::{AwaitedLeader, RegionRegistry};
 use crate::request_scope::RequestScope;
 use catch_up_handover::CatchUpHandover;
-use feed::{ProxyFeed, RangeSubscription};
+use feed::{Follow, ProxyFeed};
 use read_ahead::ReadAheadCache;
 use revision_poll::RevisionPoll;
 
@@ -166,18 +168,18 @@ impl WatchPublisher {
 
     /// Serves a proxy in this process; see [`braid_proto::service::RegionService::follow`].
     pub fn serve_local(self: &Arc<Self>, mut orders: BoxStream<'static, WatchOrder>) -> BoxStream<'static, WatchFeed> {
-        let following = self.connect_from(true);
-        let obeying = following.clone();
-        let obeyed = async move {
+        let handle = self.connect_from(true);
+        let orders_handle = handle.clone();
+        let orders_ended = async move {
             while let Some(order) = orders.next().await {
-                if let Err(bad) = obeying.handle_request(order) {
+                if let Err(bad) = orders_handle.handle_request(order) {
                     tracing::error!(%bad, "a proxy in this process violates the watch protocol");
                     return;
                 }
             }
         };
-        let news = stream::unfold(following, |following| async move { Some((following.next().await?, following)) });
-        Box::pin(futures::StreamExt::take_until(news, obeyed))
+        let feed = stream::unfold(handle, |handle| async move { Some((handle.next().await?, handle)) });
+        Box::pin(futures::StreamExt::take_until(feed, orders_ended))
     }
 
     fn missing(&self, id: u64) -> Refusal {
@@ -212,7 +214,7 @@ impl FeedConnection {
         if self.is_local {
             return Some(budget.take_overhead_anyway(Overhead::Watch, 0));
         }
-        let own = self.feed.subscriptions.lock().by_id.len() * FOLLOW_BYTES;
+        let own = self.feed.follows.lock().by_id.len() * FOLLOW_BYTES;
         // Not by the room of the moment, which large requests can take.
         (own < budget.idle_room().saturating_mul(FEED_SHARE_FACTOR))
             .then(|| budget.take_overhead_anyway(Overhead::Watch, FOLLOW_BYTES + order.start.len() + order.end.len()))
@@ -228,35 +230,35 @@ impl Drop for FeedConnection {
 }
 
 impl FeedHandle {
-    /// Carries out an order. The result is part of the news.
+    /// Carries out an order. The feed carries the result.
     ///
     /// # Errors
     /// The order violates the protocol.
     pub fn handle_request(&self, order: WatchOrder) -> Result<(), BadFeedRequest> {
         let FeedConnection { publisher, feed, held, .. } = &*self.connection;
         match order.order.ok_or(BadFeedRequest::Unknown)? {
-            watch_order::Order::Follow(order) => self.hold_and_subscribe(order)?,
+            watch_order::Order::Follow(order) => self.hold_and_begin_follow(order)?,
             watch_order::Order::Unfollow(order) => {
                 held.lock().remove(&order.id);
-                feed.unsubscribe(order.id);
+                feed.unfollow(order.id);
             }
             watch_order::Order::Nudge(nudge) => {
                 publisher.sequencer.observe_revision(nudge.heard_epoch, nudge.heard_revision);
-                wake(publisher, feed, nudge.revision);
+                on_nudge(publisher, feed, nudge.revision);
             }
         }
         Ok(())
     }
 
     /// Begins or rejects a follow, after a hold if its peer is about to serve or to know the leader.
-    fn hold_and_subscribe(&self, order: FollowOrder) -> Result<(), BadFeedRequest> {
+    fn hold_and_begin_follow(&self, order: FollowOrder) -> Result<(), BadFeedRequest> {
         let FeedConnection { publisher, held, .. } = &*self.connection;
         let (region, epoch) = (RegionId(order.region_id), order.epoch.unwrap_or_default());
         let (awaited, bytes) =
             (AwaitedLeader { region, epoch, waits_for_merge: true }, order.start.len() + order.end.len());
         let regions = publisher.regions.get().and_then(Weak::upgrade);
         let Some(hold) = regions.and_then(|regions| regions.hold(awaited, bytes, Duration::MAX)) else {
-            return subscribe(&self.connection, order);
+            return begin_follow(&self.connection, order);
         };
         if !held.lock().insert(order.id) {
             return Err(BadFeedRequest::DuplicateId(order.id));
@@ -268,7 +270,7 @@ impl FeedHandle {
             // Locked throughout, so that an order to unfollow finds the follow either here or in the feed.
             let mut held = connection.held.lock();
             if held.remove(&order.id)
-                && let Err(bad) = subscribe(&connection, order)
+                && let Err(bad) = begin_follow(&connection, order)
             {
                 tracing::warn!(%bad, "a proxy violates the watch protocol");
                 connection.feed.close();
@@ -277,25 +279,25 @@ impl FeedHandle {
         Ok(())
     }
 
-    /// Returns the next news. Only one caller at a time.
+    /// Returns the feed's next messages. Only one caller at a time.
     pub async fn next(&self) -> Option<WatchFeed> {
         let news = self.connection.feed.take().await?;
         Some(WatchFeed { news, auth_version: self.connection.publisher.sequencer.auth_version() })
     }
 }
 
-/// The proxy wants a frontier that reaches `revision`.
-fn wake(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, revision: i64) {
+/// The proxy has nudged for a frontier that reaches `revision`.
+fn on_nudge(publisher: &Arc<WatchPublisher>, feed: &Arc<ProxyFeed>, revision: i64) {
     feed.pending_frontiers.requested(revision);
-    // It gets an answer even if there is nothing new to say, because it does not ask again before that.
-    feed.subscriptions.lock().last_frontier = None;
+    // The proxy gets a frontier even if the frontier is unchanged, because the proxy does not nudge again before that.
+    feed.follows.lock().last_frontier = None;
     if publisher.sequencer.max_seen_revision().1 >= revision {
         return publisher.on_applied();
     }
     publisher.poll_revision(revision, false);
 }
 
-fn subscribe(connection: &FeedConnection, order: FollowOrder) -> Result<(), BadFeedRequest> {
+fn begin_follow(connection: &FeedConnection, order: FollowOrder) -> Result<(), BadFeedRequest> {
     let FeedConnection { publisher, feed, .. } = connection;
     let left = |refusal, compacted| feed.push_left(Left { id: order.id, refusal, compacted, next_revision: 0 });
     let Some(region) = publisher.region(order.region_id) else {
@@ -304,7 +306,7 @@ fn subscribe(connection: &FeedConnection, order: FollowOrder) -> Result<(), BadF
     };
     let range = KeyRange { start: order.start.clone(), end: order.end.clone() };
     let asked = RequestScope { epoch: order.epoch.unwrap_or_default(), keys: slice::from_ref(&range) };
-    let term = match may_subscribe(&region, asked) {
+    let term = match may_follow(&region, asked) {
         Ok(term) => term,
         Err(refusal) => {
             left(Some(refusal), 0);
@@ -321,7 +323,7 @@ fn subscribe(connection: &FeedConnection, order: FollowOrder) -> Result<(), BadF
         left(Some(Refusal::busy(RefusalCause::WatchLimit, TOO_MANY_FOLLOWS)), 0);
         return Ok(());
     };
-    let subscription = Arc::new(RangeSubscription {
+    let follow = Arc::new(Follow {
         feed: Arc::clone(feed),
         id: order.id,
         region: Arc::downgrade(&region),
@@ -334,44 +336,40 @@ fn subscribe(connection: &FeedConnection, order: FollowOrder) -> Result<(), BadF
         handover: CatchUpHandover::new(order.after),
         _charge: charge,
     });
-    join(feed, &region, &subscription)?;
-    region.subscriptions().lock().add(Arc::clone(&subscription));
+    join(feed, &region, &follow)?;
+    region.follows().lock().add(Arc::clone(&follow));
     // When this peer stops leading, all follows on the region's list are ended. This one may have been added too late for that.
     let still = region.serving_term(asked).and_then(|led| if led == term { Ok(()) } else { Err(region.not_leader()) });
     if let Err(refusal) = still {
-        subscription.end_with(Some(refusal), 0);
+        follow.end_with(Some(refusal), 0);
         return Ok(());
     }
-    if catch_up::try_go_live(&region, &subscription) {
+    if catch_up::try_go_live(&region, &follow) {
         publisher.request_flush();
         return Ok(());
     }
-    tokio::spawn(catch_up::run(Arc::clone(publisher), region, subscription, order.limit));
+    tokio::spawn(catch_up::run(Arc::clone(publisher), region, follow, order.limit));
     Ok(())
 }
 
 /// Adds a follow to its feed, and tells the proxy.
-fn join(
-    feed: &Arc<ProxyFeed>,
-    region: &Arc<RegionPeer>,
-    subscription: &Arc<RangeSubscription>,
-) -> Result<(), BadFeedRequest> {
+fn join(feed: &Arc<ProxyFeed>, region: &Arc<RegionPeer>, follow: &Arc<Follow>) -> Result<(), BadFeedRequest> {
     // Under one lock, because no frontier that covers the region may come between the two.
-    let mut follows = feed.subscriptions.lock();
-    if follows.by_id.contains_key(&subscription.id) {
-        return Err(BadFeedRequest::DuplicateId(subscription.id));
+    let mut follows = feed.follows.lock();
+    if follows.by_id.contains_key(&follow.id) {
+        return Err(BadFeedRequest::DuplicateId(follow.id));
     }
-    follows.add(subscription);
+    follows.add(follow);
     region.mark_dirty();
     // Earlier frontiers do not cover this follow.
     follows.last_frontier = None;
     metrics::gauge!("braid_watch_follows").increment(1.0);
-    feed.push_joined(subscription);
+    feed.push_joined(follow);
     Ok(())
 }
 
 /// The term in which this peer leads the region, if the region can be followed as requested.
-fn may_subscribe(region: &RegionPeer, asked: RequestScope<'_>) -> Result<Term, Refusal> {
+fn may_follow(region: &RegionPeer, asked: RequestScope<'_>) -> Result<Term, Refusal> {
     if region.is_damaged() {
         return Err(busy("the region's data is damaged here"));
     }
@@ -420,7 +418,7 @@ mod tests {
         // Raft still leads, but the pipeline does not, as before the first entry of a term is applied.
         region.on_follower(region.handle().term(), None);
         let asked = RequestScope { epoch: region.handle().region().region_epoch(), keys: &[] };
-        let refusal = may_subscribe(&region, asked).expect_err("it does not serve");
+        let refusal = may_follow(&region, asked).expect_err("it does not serve");
         assert!(matches!(refusal.reason, Some(refusal::Reason::Busy(_))), "{refusal:?}");
         drop(region);
         store.close().await;

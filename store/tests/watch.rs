@@ -328,7 +328,7 @@ async fn the_halves_of_a_split_go_on_where_the_whole_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_subscriber_is_dropped_and_resumes() {
+async fn slow_proxy_is_dropped_and_resumes() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     let home = region(world, 'a').await;

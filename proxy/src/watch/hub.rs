@@ -1,10 +1,10 @@
-//! Connects [`super::merge`] with the outside: it has one upstream per followed store, a task that merges what they receive, and a task
-//! that finds out where pieces are to be followed.
+//! Connects the [merge](super::merge) with the stores. The hub has a task for each store's feed, a task that merges the feeds' messages, and
+//! a task that *locates* pieces: it finds their regions and the stores that lead those.
 //!
 //! ```text
-//!  subscribe, want ─┐                           ┌─► upstream to a store ──► inbox, lost ┐
-//!                   ├─► EventMerger (one lock) ─┤                                       ├─► EventMerger
-//!  placer ──────────┘     effects               └─► placer: routes, lessons, pauses ────┘
+//!                                   ┌─ Follow, Unfollow, Nudge ─► feed_connection ─► inbox ─┐ events, frontiers
+//!  subscribe, want ─► EventMerger ──┤                                                       ├───────────────────► EventMerger
+//!                     (one lock)    └─ Locate ─► locate: pause, correct routes, look up ────┘ located pieces
 //! ```
 //!
 //! Receivers are called while the lock is held, so [`EventReceiver::take`] must not call the hub, nor wait for code that does. The hub's
@@ -34,18 +34,18 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::feed_connection::{self, FeedConnectionState, FeedRoute};
 use super::inbox::FeedInbox;
 use super::merge::{EventMerger, MergerCounts, MergerEffect, MergerLimits, PieceRoute, RelocateReason};
-use super::upstream::{self, UpstreamRoute, UpstreamState};
 use super::{EventReceiver, EventSource, SubscriptionId, SubscriptionSpec, WatchDelay};
 use crate::auth::Auth;
 
-/// Pieces that are placed in parallel; the others wait in a queue. After the loss of a store, most only need a lookup in the route table.
-const PLACING_MAX: usize = 1_024;
-/// The number of attempts after which a piece is placed from a separate queue, so that the pieces of a lost region do not delay others.
+/// Pieces that are located in parallel; the others wait in a queue. After the loss of a store, most only need a lookup in the route table.
+const LOCATING_MAX: usize = 1_024;
+/// The number of attempts after which a piece is located from a separate queue, so that the pieces of a lost region do not delay others.
 const PATIENT: u32 = 3;
-/// How long an attempt to place a piece may wait for placement.
-const PLACE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an attempt to locate a piece may wait for placement.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval for checking whether followed stores still respond, if there are newer events.
 const PROBE: Duration = Duration::from_millis(250);
 /// Pause between two parts of delayed events.
@@ -63,9 +63,9 @@ pub struct WatchHub {
     inbox: FeedInbox,
     /// Notified when a deferred nudge is due before [`WatchHubState::nudge_at`].
     earlier_nudge: Notify,
-    /// The jobs of the task that places pieces. The queue needs no limit: each piece is queued at most once under its current id, and each
+    /// The jobs of the task that locates pieces. The queue needs no limit: each piece is queued at most once under its current id, and each
     /// subscription once for each time that its receiver was full.
-    jobs: mpsc::UnboundedSender<PlacerJob>,
+    jobs: mpsc::UnboundedSender<HubJob>,
     stop: watch::Sender<bool>,
     gauges: HubGauges,
     begun: Instant,
@@ -78,16 +78,16 @@ struct WatchHubState {
     /// The counts that this hub has last added to the gauges.
     reported: MergerCounts,
     /// Whether a task is delivering delayed events.
-    hands_over: bool,
+    is_pacing: bool,
     /// The time for which the timer of deferred nudges is set.
     nudge_at: Option<Duration>,
-    links: FxHashMap<StoreId, UpstreamState>,
+    connections: FxHashMap<StoreId, FeedConnectionState>,
     pauses: FxHashMap<StoreId, ReconnectBackoff>,
     waiters: FxHashMap<SubscriptionId, Vec<(i64, oneshot::Sender<()>)>>,
 }
 
-enum PlacerJob {
-    Place { piece: u64, range: KeyRange, attempt: u32, trouble: RelocateReason },
+enum HubJob {
+    Locate { piece: u64, range: KeyRange, attempt: u32, reason: RelocateReason },
     Resume(SubscriptionId),
 }
 
@@ -125,14 +125,14 @@ impl WatchHub {
         cluster_id: ClusterId,
         limits: MergerLimits,
     ) -> Arc<Self> {
-        let (jobs, line) = mpsc::unbounded_channel();
+        let (jobs, queue) = mpsc::unbounded_channel();
         let state = WatchHubState {
             merge: EventMerger::new(limits),
             charge: MemoryCharge::default(),
             reported: MergerCounts::default(),
-            hands_over: false,
+            is_pacing: false,
             nudge_at: None,
-            links: FxHashMap::default(),
+            connections: FxHashMap::default(),
             pauses: FxHashMap::default(),
             waiters: FxHashMap::default(),
         };
@@ -161,13 +161,13 @@ impl WatchHub {
             gauges,
             begun: Instant::now(),
         });
-        let (placer, mut stopped) = (Arc::clone(&hub), hub.stop.subscribe());
+        let (worker, mut stopped) = (Arc::clone(&hub), hub.stop.subscribe());
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = placer.send_deferred_nudges() => {}
-                () = placer.run_jobs(line) => {}
-                () = placer.probe() => {}
+                () = worker.send_deferred_nudges() => {}
+                () = worker.run_jobs(queue) => {}
+                () = worker.probe() => {}
                 // The sender lives as long as the hub, which this task references.
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
@@ -177,7 +177,7 @@ impl WatchHub {
             tokio::select! {
                 biased;
                 _ = stopped.wait_for(|stopped| *stopped) => {}
-                () = merger.inbox.run(|store, news| merger.merge_news(store, news)) => {}
+                () = merger.inbox.run(|store, messages| merger.merge_messages(store, messages)) => {}
             }
         });
         hub
@@ -187,7 +187,7 @@ impl WatchHub {
     pub fn stop(&self) {
         self.stop.send_replace(true);
         let mut state = self.lock();
-        state.links.clear();
+        state.connections.clear();
         state.waiters.clear();
     }
 
@@ -215,9 +215,9 @@ impl WatchHub {
             }
             for effect in effects {
                 match effect {
-                    MergerEffect::Place { piece, range, attempt, trouble } => {
+                    MergerEffect::Locate { piece, range, attempt, reason } => {
                         // This fails only if the hub has stopped.
-                        _ = self.jobs.send(PlacerJob::Place { piece, range, attempt, trouble });
+                        _ = self.jobs.send(HubJob::Locate { piece, range, attempt, reason });
                     }
                     MergerEffect::Follow { store, mut order } => {
                         if let Some(limit) = &mut order.limit {
@@ -232,7 +232,7 @@ impl WatchHub {
                         // A store that cannot be reached has forgotten the follow.
                         send_if_up(state, store, watch_order::Order::Unfollow(Unfollow { id }));
                     }
-                    MergerEffect::RequestFrontier { store, revision } => {
+                    MergerEffect::Nudge { store, revision } => {
                         match nudges.iter_mut().find(|(known, _)| *known == store) {
                             Some((_, wanted)) => *wanted = revision.max(*wanted),
                             None => nudges.push((store, revision)),
@@ -242,7 +242,7 @@ impl WatchHub {
                     MergerEffect::Broken { store, region, follow, revision, frontier } => broken(
                         Invariant::FrontierHeard,
                         format_args!(
-                            "{store} sent subscription {follow} an event of {region} at @{revision}, after it had \
+                            "{store} sent follow {follow} an event of {region} at @{revision}, after it had \
                              promised that everything up to @{frontier} was sent"
                         ),
                     ),
@@ -251,7 +251,7 @@ impl WatchHub {
         }
         let (heard_epoch, heard_revision) = self.sequencer.max_seen_revision();
         for (store, revision) in nudges {
-            // If the connection is gone, the follows that need this are placed again, and request a frontier when they have joined.
+            // If the connection is gone, the follows that need this are located again, and nudge the store when they have joined.
             send_if_up(
                 state,
                 store,
@@ -264,8 +264,8 @@ impl WatchHub {
             state.nudge_at = Some(due);
             self.earlier_nudge.notify_one();
         }
-        if state.merge.hands_over() && !mem::replace(&mut state.hands_over, true) {
-            self.hand_over();
+        if state.merge.is_pacing() && !mem::replace(&mut state.is_pacing, true) {
+            self.deliver_paced();
         }
         self.regions.budget().resize_anyway(&mut state.charge, state.merge.bytes() + self.inbox.queued_bytes());
         let counts = state.merge.counts();
@@ -290,14 +290,14 @@ impl WatchHub {
     }
 
     /// Delivers delayed events, part by part, until there are none left.
-    fn hand_over(&self) {
+    fn deliver_paced(&self) {
         let Some(hub) = self.this.upgrade() else { return };
         tokio::spawn(async move {
             let goes_on = || {
                 let mut state = hub.lock();
-                state.merge.hand_over();
-                let goes_on = state.merge.hands_over();
-                state.hands_over = goes_on;
+                state.merge.deliver_paced();
+                let goes_on = state.merge.is_pacing();
+                state.is_pacing = goes_on;
                 hub.follow_up(&mut state);
                 goes_on
             };
@@ -346,10 +346,10 @@ impl WatchHub {
     /// Sends an order, and connects if necessary. Returns false if the store cannot be reached at the moment.
     fn send(&self, state: &mut WatchHubState, store: StoreId, order: watch_order::Order) -> bool {
         if *self.stop.borrow() {
-            // After a stop, nothing is placed either.
+            // After a stop, nothing is located either.
             return true;
         }
-        state.links.entry(store).or_insert_with(|| UpstreamState::Up(self.connect(store)));
+        state.connections.entry(store).or_insert_with(|| FeedConnectionState::Up(self.connect(store)));
         send_if_up(state, store, order)
     }
 
@@ -357,8 +357,8 @@ impl WatchHub {
         let (sender, orders) = mpsc::unbounded_channel();
         let Some(hub) = self.this.upgrade() else { return sender };
         let way = match self.regions.local(store).filter(|service| service.can_be_followed()) {
-            Some(service) => UpstreamRoute::Local(service),
-            None => UpstreamRoute::Remote(self.regions.address(store), self.regions.relays()),
+            Some(service) => FeedRoute::Local(service),
+            None => FeedRoute::Remote(self.regions.address(store), self.regions.relays()),
         };
         let mut stopped = self.stop.subscribe();
         let cluster_id = self.cluster_id;
@@ -366,13 +366,20 @@ impl WatchHub {
             let connection = async {
                 let mut backoff = hub.state.lock().pauses.remove(&store).unwrap_or_default();
                 let is_followed = || hub.state.lock().merge.follows_store(store);
-                let pause =
-                    upstream::run((&hub.inbox, &*hub.auth), is_followed, cluster_id, store, &way, orders, &mut backoff)
-                        .await;
+                let pause = feed_connection::run(
+                    (&hub.inbox, &*hub.auth),
+                    is_followed,
+                    cluster_id,
+                    store,
+                    &way,
+                    orders,
+                    &mut backoff,
+                )
+                .await;
                 hub.state.lock().pauses.insert(store, backoff);
                 hub.on_connection_lost(store);
                 tokio::time::sleep(pause).await;
-                hub.state.lock().links.remove(&store);
+                hub.state.lock().connections.remove(&store);
             };
             tokio::select! {
                 biased;
@@ -384,27 +391,27 @@ impl WatchHub {
         sender
     }
 
-    async fn run_jobs(&self, mut line: mpsc::UnboundedReceiver<PlacerJob>) {
-        let (mut placing, mut patient) = (FuturesUnordered::new(), FuturesUnordered::new());
+    async fn run_jobs(&self, mut queue: mpsc::UnboundedReceiver<HubJob>) {
+        let (mut locating, mut patient) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut again = VecDeque::new();
         loop {
-            while patient.len() < PLACING_MAX
-                && let Some((piece, range, attempt, trouble)) = again.pop_front()
+            while patient.len() < LOCATING_MAX
+                && let Some((piece, range, attempt, reason)) = again.pop_front()
             {
-                patient.push(self.locate(piece, range, attempt, trouble));
+                patient.push(self.locate(piece, range, attempt, reason));
             }
             tokio::select! {
                 biased;
-                Some(()) = placing.next(), if !placing.is_empty() => {}
+                Some(()) = locating.next(), if !locating.is_empty() => {}
                 Some(()) = patient.next(), if !patient.is_empty() => {}
-                job = line.recv(), if placing.len() < PLACING_MAX => match job {
-                    Some(PlacerJob::Place { piece, range, attempt, trouble }) if attempt < PATIENT => {
-                        placing.push(self.locate(piece, range, attempt, trouble));
+                job = queue.recv(), if locating.len() < LOCATING_MAX => match job {
+                    Some(HubJob::Locate { piece, range, attempt, reason }) if attempt < PATIENT => {
+                        locating.push(self.locate(piece, range, attempt, reason));
                     }
-                    Some(PlacerJob::Place { piece, range, attempt, trouble }) => {
-                        again.push_back((piece, range, attempt, trouble));
+                    Some(HubJob::Locate { piece, range, attempt, reason }) => {
+                        again.push_back((piece, range, attempt, reason));
                     }
-                    Some(PlacerJob::Resume(id)) => {
+                    Some(HubJob::Resume(id)) => {
                         let newest = self.newest();
                         self.with(|merge| merge.resume(id, newest));
                     }
@@ -415,11 +422,11 @@ impl WatchHub {
     }
 
     /// Finds out where to follow a piece, taking into account why it is no longer followed.
-    async fn locate(&self, piece: u64, range: KeyRange, attempt: u32, trouble: RelocateReason) {
-        let call = RequestContext::internal(plus_round_trips(PLACE_TIMEOUT));
+    async fn locate(&self, piece: u64, range: KeyRange, attempt: u32, reason: RelocateReason) {
+        let call = RequestContext::internal(plus_round_trips(LOCATE_TIMEOUT));
         let key = range.start.clone();
         let mut last = attempt.saturating_sub(1);
-        if let RelocateReason::Rejected(store, _) | RelocateReason::Lost(store) = trouble
+        if let RelocateReason::Rejected(store, _) | RelocateReason::Lost(store) = reason
             && last >= PATIENT
             && let Ok(route) = self.regions.find(&key, call).await
             && route.leader().is_some_and(|leader| leader != store)
@@ -427,24 +434,23 @@ impl WatchHub {
             // While this piece was waiting for its turn, the leader was found. No long pause is needed.
             last = PATIENT;
         }
-        match trouble {
+        match reason {
             RelocateReason::None if attempt == 0 => {}
             RelocateReason::None => tokio::time::sleep(retry::pause(last)).await,
             RelocateReason::Rejected(store, why) => {
-                tracing::debug!(%store, ?why, attempt, "store rejected a watch subscription");
+                tracing::debug!(%store, ?why, attempt, "store rejected a follow");
                 self.regions.on_region_error(&key, store, Some(why), last, call).await;
             }
             RelocateReason::Lost(store) => self.regions.on_region_error(&key, store, None, last, call).await,
         }
-        let pieces =
-            match self.regions.split_by_region(&range, RequestContext::internal(plus_round_trips(PLACE_TIMEOUT))).await
-            {
-                Ok(pieces) => pieces,
-                Err(why) => {
-                    tracing::debug!(why = why.message(), attempt, "no route for a watch");
-                    return self.with(|merge| merge.not_placed(piece));
-                }
-            };
+        let call = RequestContext::internal(plus_round_trips(LOCATE_TIMEOUT));
+        let pieces = match self.regions.split_by_region(&range, call).await {
+            Ok(pieces) => pieces,
+            Err(why) => {
+                tracing::debug!(why = why.message(), attempt, "no route for a watch");
+                return self.with(|merge| merge.not_located(piece));
+            }
+        };
         let tiles = pieces.into_iter().map(|(route, range)| PieceRoute {
             range,
             region: route.region,
@@ -452,7 +458,7 @@ impl WatchHub {
             store: self.regions.likely_leader(&route, attempt),
         });
         let tiles: Vec<PieceRoute> = tiles.collect();
-        self.with(|merge| merge.placed(piece, tiles));
+        self.with(|merge| merge.located(piece, tiles));
     }
 
     fn newest(&self) -> i64 {
@@ -463,7 +469,7 @@ impl WatchHub {
     /// in the inbox is about follows that have ended, and its frontiers come before any new one joins (F2).
     fn reroute(&self, store: StoreId) {
         let mut state = self.lock();
-        state.links.remove(&store);
+        state.connections.remove(&store);
         state.merge.disconnected(store, &RelocateReason::None);
         self.follow_up(&mut state);
     }
@@ -471,16 +477,16 @@ impl WatchHub {
     /// The connection to `store` has ended, with all orders on it.
     fn on_connection_lost(&self, store: StoreId) {
         let mut state = self.lock();
-        state.links.insert(store, UpstreamState::Down);
+        state.connections.insert(store, FeedConnectionState::Down);
         state.merge.on_connection_lost(store);
         self.follow_up(&mut state);
     }
 
-    fn merge_news(&self, store: StoreId, run: Vec<FeedMessage>) {
+    fn merge_messages(&self, store: StoreId, messages: Vec<FeedMessage>) {
         let mut state = self.lock();
-        for news in run {
+        for message in messages {
             let merge = &mut state.merge;
-            match news.news {
+            match message.news {
                 Some(feed_message::News::Joined(joined)) => merge.on_joined(store, joined.id, joined.frontier),
                 Some(feed_message::News::Left(left)) if left.compacted > 0 => {
                     merge.left_compacted(store, left.id, left.compacted);
@@ -489,8 +495,8 @@ impl WatchHub {
                     merge.left_at_limit(store, left.id, left.next_revision);
                 }
                 Some(feed_message::News::Left(left)) => {
-                    let trouble = RelocateReason::Rejected(store, left.refusal.unwrap_or_default());
-                    merge.on_left(store, left.id, trouble);
+                    let reason = RelocateReason::Rejected(store, left.refusal.unwrap_or_default());
+                    merge.on_left(store, left.id, reason);
                 }
                 Some(feed_message::News::Events(events)) => merge.on_events(store, &events),
                 Some(feed_message::News::Frontier(frontier)) => {
@@ -519,7 +525,7 @@ impl EventSource for WatchHub {
 
     fn resume(&self, id: SubscriptionId) {
         // This fails only if the hub has stopped.
-        _ = self.jobs.send(PlacerJob::Resume(id));
+        _ = self.jobs.send(HubJob::Resume(id));
     }
 
     fn frontiers(&self, ids: &[SubscriptionId]) -> Vec<Option<i64>> {
@@ -552,13 +558,13 @@ impl EventSource for WatchHub {
 }
 
 fn send_if_up(state: &WatchHubState, store: StoreId, order: watch_order::Order) -> bool {
-    match state.links.get(&store) {
-        // If the connection has just ended, `lost` is about to be called.
-        Some(UpstreamState::Up(orders)) => {
+    match state.connections.get(&store) {
+        // If the connection has just ended, `on_connection_lost` is about to be called.
+        Some(FeedConnectionState::Up(orders)) => {
             _ = orders.send(WatchOrder { order: Some(order), ..WatchOrder::default() });
             true
         }
-        Some(UpstreamState::Down) | None => false,
+        Some(FeedConnectionState::Down) | None => false,
     }
 }
 

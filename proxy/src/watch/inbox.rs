@@ -1,6 +1,6 @@
 //! Passes the news of all stores to a hub's one merging task, without starving the clients' connections.
 //!
-//! 1. The task of each [upstream](super::upstream) decodes its store's messages and queues them. It waits while its queue is full.
+//! 1. The task of each [feed](super::feed_connection) decodes its store's messages and queues them. It waits while its queue is full.
 //! 2. The merging task takes *runs* of news from the queues, the oldest first (`queues`). So a backlog occupies one thread, and no others
 //!    wait for the hub's lock.
 //! 3. After a *turn* of a few runs, all other tasks of its thread go first. A turn has no more events than a client's connection sends in
@@ -43,7 +43,7 @@ pub struct FeedInbox {
 
 struct InboxState {
     queues: FeedQueues,
-    /// Upstreams that wait until their queues have at most so many bytes.
+    /// Feeds that wait until their queues have at most so many bytes.
     waiters: FxHashMap<StoreId, (usize, oneshot::Sender<()>)>,
 }
 
@@ -80,7 +80,7 @@ impl FeedInbox {
 
     /// Calls `merge` with each run, for ever.
     pub async fn run(&self, mut merge: impl FnMut(StoreId, Vec<FeedMessage>)) {
-        // A turn goes on across waits, because an upstream and this task could otherwise wake each other without end.
+        // A turn goes on across waits, because a feed's task and this task could otherwise wake each other without end.
         let (mut merged_bytes, mut turn_start, mut turn_time) = (0, Instant::now(), Duration::ZERO);
         loop {
             let next = self.state.lock().queues.next_run();

@@ -2,18 +2,18 @@
 //!
 //! ```text
 //!  in                                                        out
-//!  subscribe, unsubscribe, resume, want      ┐             ┌ Place: find out where a piece is followed
-//!  placed, not_placed, on_connection_lost    ├ EventMerger ┤ Follow, Unfollow, RequestFrontier: to a store
+//!  subscribe, unsubscribe, resume, want      ┐             ┌ Locate: find out where to follow a piece
+//!  located, not_located, on_connection_lost  ├ EventMerger ┤ Follow, Unfollow, Nudge: to a store
 //!  on_joined, on_left, on_events, frontier   │             ├ Reached: a wait has ended
-//!  set_time, check, hand_over                │             ├ Broken: a store has broken its promise
+//!  set_time, check, deliver_paced            │             ├ Broken: a store has broken its promise
 //!  send_due_nudges                           ┘             └ events, passed to receivers immediately
 //! ```
 //!
 //! 1. Subscriptions to the same range share a group, if it has not delivered anything that a new one still needs. Otherwise the new one
 //!    catches up in a private group, with others that start nearby (`private_groups`), and then moves to the shared one.
 //! 2. A group tiles its range with pieces, one for each region. If following a piece ends because of a refusal, a split or a broken
-//!    connection, it keeps its frontier, is placed again, and continues from there.
-//! 3. Events (`store_news`) wait in the group until the lowest frontier of all pieces has reached them. Then all events of a revision are
+//!    connection, it keeps its frontier, is located again, and continues from there.
+//! 3. Events (`feed_messages`) wait in the group until the lowest frontier of all pieces has reached them. Then all events of a revision are
 //!    delivered together. Stores are nudged for their frontiers, in a busy group only after a while (`deferred_nudges`).
 //! 4. The cost of a frontier depends on the number of groups that are waiting for it, not of those that exist.
 //! 5. If a receiver has no room, it is behind. The group stores what it misses, within limits. Beyond them, the receiver is parked, and
@@ -26,6 +26,8 @@
 
 mod buffer_limits;
 mod deferred_nudges;
+mod feed_messages;
+pub mod feed_state;
 mod flow_control;
 mod lagging_regions;
 mod late_events;
@@ -35,9 +37,7 @@ mod pending_events;
 mod private_groups;
 mod progress;
 mod range_pieces;
-mod store_news;
-pub mod store_stream;
-pub mod watcher_group;
+pub mod watch_group;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -51,9 +51,9 @@ use braid_world::{sabotage, world};
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
+use self::feed_state::FeedState;
 use self::range_pieces::{PieceLocation, UnresponsivePiece, WatchedPiece};
-use self::store_stream::StoreStreamState;
-use self::watcher_group::{GroupSubscriber, WatcherGroup};
+use self::watch_group::{GroupMember, WatchGroup};
 use super::{EventReceiver, SubscriptionId, SubscriptionSpec, WatchShortage};
 
 #[derive(Clone, Copy, Debug)]
@@ -113,14 +113,14 @@ impl MergerLimits {
 /// What the caller has to do.
 #[derive(Debug, PartialEq)]
 pub enum MergerEffect {
-    /// Find out which regions have `range`, and their leaders, then call [`EventMerger::placed`].
-    Place {
+    /// Find out which regions have `range`, and their leaders, then call [`EventMerger::located`].
+    Locate {
         piece: u64,
         range: KeyRange,
         /// How many attempts to follow the piece have failed in a row.
         attempt: u32,
         /// Why the piece is no longer followed.
-        trouble: RelocateReason,
+        reason: RelocateReason,
     },
     /// Send `store` this order to follow a piece.
     Follow { store: StoreId, order: Follow },
@@ -131,7 +131,7 @@ pub enum MergerEffect {
         id: u64,
     },
     /// Nudge `store` for a frontier.
-    RequestFrontier {
+    Nudge {
         store: StoreId,
         /// The revision that the store's frontier has to reach.
         revision: i64,
@@ -149,7 +149,7 @@ pub enum MergerEffect {
     },
 }
 
-/// Why a piece has to be placed.
+/// Why a piece has to be located.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RelocateReason {
     /// The piece is new, or continues after a pause.
@@ -180,17 +180,17 @@ pub struct MergerCounts {
     pub refollows: u64,
 }
 
-/// Groups, streams and subscriptions.
+/// Groups, feeds and subscriptions.
 pub struct EventMerger {
     limits: MergerLimits,
-    groups: FxHashMap<u64, WatcherGroup>,
+    groups: FxHashMap<u64, WatchGroup>,
     /// The groups that new subscriptions join, by range and by whether they want previous values.
     shared: HashMap<(KeyRange, bool), u64>,
     joinable: private_groups::JoinableGroups,
     homes: FxHashMap<SubscriptionId, SubscriptionLocation>,
     /// Pieces by their current ids: the group and the first key.
     pieces: FxHashMap<u64, (u64, Bytes)>,
-    streams: FxHashMap<StoreId, StoreStreamState>,
+    feeds: FxHashMap<StoreId, FeedState>,
     /// Groups with pieces that no store is reporting on.
     unresponsive: FxHashSet<u64>,
     /// Groups that divide the memory for history among them. Those that have caught up stay until the next check.
@@ -198,7 +198,7 @@ pub struct EventMerger {
     lags: lagging_regions::LaggingRegions,
     leader_searches: leaderless::LeaderSearches,
     /// Groups that are delivering delayed events gradually.
-    handovers: FxHashSet<u64>,
+    paced_groups: FxHashSet<u64>,
     deferred_nudges: deferred_nudges::DeferredNudges,
     now: Duration,
     effects: Vec<MergerEffect>,
@@ -217,7 +217,7 @@ enum SubscriptionLocation {
 struct ParkedSubscription {
     range: KeyRange,
     prev_kv: bool,
-    member: GroupSubscriber,
+    member: GroupMember,
     waits: Vec<i64>,
     /// Set if the subscription has ended because history starts at this revision, and its receiver has not been told yet.
     compacted: Option<i64>,
@@ -232,12 +232,12 @@ impl EventMerger {
             joinable: private_groups::JoinableGroups::default(),
             homes: FxHashMap::default(),
             pieces: FxHashMap::default(),
-            streams: FxHashMap::default(),
+            feeds: FxHashMap::default(),
             unresponsive: FxHashSet::default(),
             catching_up: FxHashSet::default(),
             lags: lagging_regions::LaggingRegions::default(),
             leader_searches: leaderless::LeaderSearches::default(),
-            handovers: FxHashSet::default(),
+            paced_groups: FxHashSet::default(),
             deferred_nudges: deferred_nudges::DeferredNudges::new(),
             now: Duration::ZERO,
             effects: Vec::new(),
@@ -262,13 +262,13 @@ impl EventMerger {
 
     /// Asks all stores for a frontier that have not sent one since this process heard of `revision`.
     pub fn probe(&mut self, revision: i64) {
-        let asked = self.streams.iter_mut().filter_map(|(store, stream)| Some((*store, stream.probe(revision)?)));
-        self.effects.extend(asked.map(|(store, revision)| MergerEffect::RequestFrontier { store, revision }));
+        let asked = self.feeds.iter_mut().filter_map(|(store, feed)| Some((*store, feed.probe(revision)?)));
+        self.effects.extend(asked.map(|(store, revision)| MergerEffect::Nudge { store, revision }));
     }
 
     /// Whether anything is followed at `store`.
     pub fn follows_store(&self, store: StoreId) -> bool {
-        self.streams.get(&store).is_some_and(StoreStreamState::is_followed)
+        self.feeds.get(&store).is_some_and(FeedState::is_followed)
     }
 
     /// Returns and removes the pending effects.
@@ -299,7 +299,7 @@ impl EventMerger {
         newest: i64,
     ) {
         let start = wanted.start.max(1);
-        let member = GroupSubscriber { id, start, next: start, counted_on: 0, behind: false, receiver };
+        let member = GroupMember { id, start, next: start, counted_on: 0, behind: false, receiver };
         self.enter(wanted.range, wanted.prev_kv, member, Vec::new(), newest);
     }
 
@@ -312,7 +312,7 @@ impl EventMerger {
                     }
                     group.waits.retain(|(waiting, _)| *waiting != id);
                 }
-                self.account(name, WatcherGroup::release_backlog);
+                self.account(name, WatchGroup::release_backlog);
                 self.remove_if_empty(name);
             }
             Some(SubscriptionLocation::Parked(_)) => {}
@@ -361,7 +361,7 @@ impl EventMerger {
                 let group = self.groups.get_mut(name)?;
                 // While nothing waits in a group, its frontier is only computed on demand.
                 if group.waiting_events == 0 {
-                    let reached = group.compute_frontier(&self.streams);
+                    let reached = group.compute_frontier(&self.feeds);
                     group.frontier = group.frontier.max(reached);
                 }
                 let index = group.member(id).ok()?;
@@ -388,7 +388,7 @@ impl EventMerger {
                     group.waits.insert((id, revision));
                 }
                 self.mark_hot(name);
-                self.request_frontiers(name, revision, None, StoreStreamState::want_now);
+                self.nudge_stores(name, revision, None, FeedState::want_now);
             }
             None => return true,
         }
@@ -408,11 +408,11 @@ impl EventMerger {
         }
     }
 
-    /// Follows a piece at the given places. `tiles` cover it, in key order. Ignored if the piece is not being placed.
-    pub fn placed(&mut self, piece: u64, tiles: Vec<PieceRoute>) {
+    /// Follows a piece at the given locations. `tiles` cover it, in key order. Ignored if the piece is not being located.
+    pub fn located(&mut self, piece: u64, tiles: Vec<PieceRoute>) {
         let Some((name, index)) = self.find(piece) else { return };
         let group = &self.groups[&name];
-        if group.tiling.pieces()[index].place != PieceLocation::Nowhere || tiles.is_empty() {
+        if group.tiling.pieces()[index].location != PieceLocation::Nowhere || tiles.is_empty() {
             return;
         }
         let page_bytes = self.page_bytes(group, index, tiles.len());
@@ -447,14 +447,14 @@ impl EventMerger {
                 limit: Some(HistoryLimit { bytes: page_bytes as u64, required: group.frontier + 1, heard: 0 }),
             };
             self.effects.push(MergerEffect::Follow { store, order });
-            let (place, silence) =
+            let (location, silence) =
                 (PieceLocation::Requested { store, region }, UnresponsivePiece { region, ..silence });
             pieces.push(WatchedPiece {
                 id,
                 range,
                 frontier,
                 attempt,
-                place,
+                location,
                 silence,
                 cut: i64::MAX,
                 page_bytes,
@@ -465,13 +465,13 @@ impl EventMerger {
         self.note_unresponsive(name);
     }
 
-    /// No place was found for a piece.
-    pub fn not_placed(&mut self, piece: u64) {
+    /// No location was found for a piece.
+    pub fn not_located(&mut self, piece: u64) {
         let Some((name, index)) = self.find(piece) else { return };
         let piece = &self.groups[&name].tiling.pieces()[index];
-        if piece.place == PieceLocation::Nowhere {
+        if piece.location == PieceLocation::Nowhere {
             self.leader_searches.on_no_route(piece.silence.region);
-            self.place_again(name, index, RelocateReason::None);
+            self.relocate(name, index, RelocateReason::None);
         }
     }
 
@@ -489,7 +489,7 @@ impl EventMerger {
     }
 
     /// A subscription joins the shared group, creates it, or gets a private one.
-    fn enter(&mut self, range: KeyRange, prev_kv: bool, mut member: GroupSubscriber, waits: Vec<i64>, newest: i64) {
+    fn enter(&mut self, range: KeyRange, prev_kv: bool, mut member: GroupMember, waits: Vec<i64>, newest: i64) {
         member.behind = false;
         let key = (range, prev_kv);
         let name = match self.shared(&key) {
@@ -504,7 +504,7 @@ impl EventMerger {
     }
 
     /// Adds a member to a group that has not delivered anything that the member still needs.
-    fn settle_in(&mut self, name: u64, member: GroupSubscriber, waits: Vec<i64>) {
+    fn settle_in(&mut self, name: u64, member: GroupMember, waits: Vec<i64>) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let id = member.id;
         let index = group.member(id).unwrap_or_else(|index| index);
@@ -520,7 +520,7 @@ impl EventMerger {
     fn create_group(&mut self, (range, prev_kv): (KeyRange, bool), frontier: i64, private: Option<i64>) -> u64 {
         let (name, piece) = (self.next_id, self.next_id + 1);
         self.next_id += 2;
-        let mut group = WatcherGroup::new(range.clone(), prev_kv, frontier, piece);
+        let mut group = WatchGroup::new(range.clone(), prev_kv, frontier, piece);
         match private {
             Some(target) => (group.private, group.target) = (true, target),
             None => _ = self.shared.insert((range.clone(), prev_kv), name),
@@ -528,7 +528,7 @@ impl EventMerger {
         self.groups.insert(name, group);
         self.note_unresponsive(name);
         self.pieces.insert(piece, (name, range.start.clone()));
-        self.effects.push(MergerEffect::Place { piece, range, attempt: 0, trouble: RelocateReason::None });
+        self.effects.push(MergerEffect::Locate { piece, range, attempt: 0, reason: RelocateReason::None });
         name
     }
 
@@ -538,15 +538,15 @@ impl EventMerger {
         }
         let Some(group) = self.groups.remove(&name) else { return };
         self.unresponsive.remove(&name);
-        self.handovers.remove(&name);
+        self.paced_groups.remove(&name);
         self.catching_up.remove(&name);
         self.totals.waiting_events -= group.waiting_events;
         self.totals.waiting_bytes -= group.waiting_bytes;
         self.totals.backlogs_bytes -= group.backlog_bytes();
         for piece in group.tiling.pieces() {
             self.pieces.remove(&piece.id);
-            leave(&mut self.streams, piece.place);
-            if let Some(store) = piece.place.store() {
+            leave(&mut self.feeds, piece.location);
+            if let Some(store) = piece.location.store() {
                 self.effects.push(MergerEffect::Unfollow { store, id: piece.id });
             }
         }
@@ -557,56 +557,56 @@ impl EventMerger {
         }
     }
 
-    /// Places a piece again. It continues from its own frontier (F4), under a new id.
-    fn place_again(&mut self, name: u64, index: usize, trouble: RelocateReason) {
+    /// Locates a piece again. The piece continues from its own frontier (F4), under a new id.
+    fn relocate(&mut self, name: u64, index: usize, reason: RelocateReason) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let piece = &group.tiling.pieces()[index];
-        let attempt = if piece.is_settled(&self.streams) { 0 } else { piece.attempt.saturating_add(1) };
-        let is_resumed = piece.place.is_paused();
+        let attempt = if piece.is_settled(&self.feeds) { 0 } else { piece.attempt.saturating_add(1) };
+        let is_resumed = piece.location.is_paused();
         let attempt = if is_resumed { 0 } else { attempt };
-        let reached = piece.reached(&self.streams);
-        leave(&mut self.streams, piece.place);
+        let reached = piece.reached(&self.feeds);
+        leave(&mut self.feeds, piece.location);
         let (old, id) = (piece.id, self.next_id);
         self.next_id += 1;
         self.refollows += u64::from(!is_resumed);
         group.tiling.change(index, |piece| {
-            (piece.id, piece.frontier, piece.attempt, piece.place) = (id, reached, attempt, PieceLocation::Nowhere);
+            (piece.id, piece.frontier, piece.attempt, piece.location) = (id, reached, attempt, PieceLocation::Nowhere);
             (piece.cut, piece.is_resumed) = (i64::MAX, is_resumed);
-            piece.silence.why = trouble.why().unwrap_or(piece.silence.why);
+            piece.silence.why = reason.why().unwrap_or(piece.silence.why);
         });
         let range = group.tiling.pieces()[index].range.clone();
         self.note_unresponsive(name);
         self.pieces.remove(&old);
         self.pieces.insert(id, (name, range.start.clone()));
-        self.effects.push(MergerEffect::Place { piece: id, range, attempt, trouble });
+        self.effects.push(MergerEffect::Locate { piece: id, range, attempt, reason });
     }
 
     /// From now on, the group needs frontiers.
     fn mark_hot(&mut self, name: u64) {
         let Some(group) = self.groups.get(&name) else { return };
         for store in group.tiling.stores() {
-            self.streams.entry(store).or_default().hot.insert(name);
+            self.feeds.entry(store).or_default().hot.insert(name);
         }
     }
 
     /// Asks the stores of a group for frontiers that reach `revision`, except the one that will send one anyway.
-    fn request_frontiers(
+    fn nudge_stores(
         &mut self,
         name: u64,
         revision: i64,
         except: Option<StoreId>,
-        want: fn(&mut StoreStreamState, i64) -> Option<i64>,
+        want: fn(&mut FeedState, i64) -> Option<i64>,
     ) {
         let Some(group) = self.groups.get(&name) else { return };
         for store in group.tiling.stores().filter(|store| Some(*store) != except) {
-            if let Some(revision) = want(self.streams.entry(store).or_default(), revision) {
-                self.effects.push(MergerEffect::RequestFrontier { store, revision });
+            if let Some(revision) = want(self.feeds.entry(store).or_default(), revision) {
+                self.effects.push(MergerEffect::Nudge { store, revision });
             }
         }
     }
 
     /// Changes a group, and updates the number of waiting events and the size of all backlogs.
-    fn account<T>(&mut self, name: u64, change: impl FnOnce(&mut WatcherGroup) -> T) -> T
+    fn account<T>(&mut self, name: u64, change: impl FnOnce(&mut WatchGroup) -> T) -> T
     where
         T: Default,
     {
@@ -623,14 +623,14 @@ impl EventMerger {
     fn advance(&mut self, name: u64) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let delivered = group.frontier;
-        let reached = group.compute_frontier(&self.streams).max(delivered);
+        let reached = group.compute_frontier(&self.feeds).max(delivered);
         let through = self.pace(name, reached);
         if through > delivered {
             let limits = self.limits;
             self.account(name, |group| group.deliver(through, &limits));
             self.make_private_if_blocked(name);
         }
-        if self.groups.get(&name).is_some_and(|group| group.paused && group.handover.is_none()) {
+        if self.groups.get(&name).is_some_and(|group| group.paused && group.pacing.is_none()) {
             self.go_on(name);
         }
         self.after_delivery(name);
@@ -642,11 +642,11 @@ impl EventMerger {
             |merge: &Self| merge.groups.get(&name).is_some_and(|group| group.backlog_overflows(&merge.limits));
         if overflows(self) {
             // It may have events that nobody needs any more.
-            self.account(name, WatcherGroup::trim_backlog);
+            self.account(name, WatchGroup::trim_backlog);
         }
         if overflows(self) {
             self.make_private_if_blocked(name);
-            self.park_members(name, WatcherGroup::take_slowest);
+            self.park_members(name, WatchGroup::take_slowest);
         }
         self.shed_backlogs();
         let Some(group) = self.groups.get_mut(&name) else { return };
@@ -681,7 +681,7 @@ impl EventMerger {
     fn shared(&mut self, key: &(KeyRange, bool)) -> Option<(u64, i64, i64)> {
         let name = *self.shared.get(key)?;
         let group = self.groups.get_mut(&name)?;
-        let reached = group.compute_frontier(&self.streams).max(group.frontier);
+        let reached = group.compute_frontier(&self.feeds).max(group.frontier);
         Some((name, group.frontier, reached))
     }
 
@@ -724,7 +724,7 @@ impl EventMerger {
     }
 
     /// Parks the members of a group that `take` removes from it.
-    fn park_members(&mut self, name: u64, take: fn(&mut WatcherGroup) -> Vec<GroupSubscriber>) {
+    fn park_members(&mut self, name: u64, take: fn(&mut WatchGroup) -> Vec<GroupMember>) {
         let Some(group) = self.groups.get(&name) else { return };
         let (range, prev_kv) = (group.range.clone(), group.prev_kv);
         for member in self.account(name, take) {
@@ -734,14 +734,7 @@ impl EventMerger {
         self.remove_if_empty(name);
     }
 
-    fn park(
-        &mut self,
-        range: KeyRange,
-        prev_kv: bool,
-        member: GroupSubscriber,
-        waits: Vec<i64>,
-        compacted: Option<i64>,
-    ) {
+    fn park(&mut self, range: KeyRange, prev_kv: bool, member: GroupMember, waits: Vec<i64>, compacted: Option<i64>) {
         let id = member.id;
         self.homes.insert(
             id,
@@ -750,7 +743,7 @@ impl EventMerger {
     }
 
     /// Tells a subscription that it has ended, now or when there is room.
-    fn end(&mut self, range: KeyRange, prev_kv: bool, member: GroupSubscriber, waits: Vec<i64>, compacted: i64) {
+    fn end(&mut self, range: KeyRange, prev_kv: bool, member: GroupMember, waits: Vec<i64>, compacted: i64) {
         if !member.receiver.end(member.id, compacted) {
             return self.park(range, prev_kv, member, waits, Some(compacted));
         }
@@ -759,12 +752,12 @@ impl EventMerger {
     }
 }
 
-/// Records that a piece is no longer followed at its place.
-fn leave(streams: &mut FxHashMap<StoreId, StoreStreamState>, place: PieceLocation) {
-    if let PieceLocation::Joined { store, region, .. } = place
-        && let Some(stream) = streams.get_mut(&store)
+/// Records that a piece is no longer followed at its location.
+fn leave(feeds: &mut FxHashMap<StoreId, FeedState>, location: PieceLocation) {
+    if let PieceLocation::Joined { store, region, .. } = location
+        && let Some(feed) = feeds.get_mut(&store)
     {
-        stream.leave(region);
+        feed.leave(region);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Holds requests and watch subscriptions for a peer that is about to serve or to know its leader, so that callers need not poll.
+//! Holds requests and follows for a peer that is about to serve or to know its leader, so that callers need not poll.
 //!
 //! A hold comes before everything else that is done with a request. Afterwards the request is served or rejected as if it had just arrived,
 //! so to the protocol it is only a delay in the network.

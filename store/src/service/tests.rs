@@ -62,32 +62,32 @@ fn says_who_leads(response: &RegionResponse) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
-    let subscriptions = TestStore::open(0);
+    let test_store = TestStore::open(0);
     let peers = vec![Peer::voter(1, 1), Peer::voter(2, 2)];
     let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
     let region = Region { id: 1, epoch, peers, ..Region::default() };
-    subscriptions.host.create_regions(vec![region]).expect("created");
+    test_store.host.create_regions(vec![region]).expect("created");
     let leads = TestStore::open(1);
     until("it leads", async || matches!(leads.put(1, "k", 1).await.result, Some(Answer::Put(_)))).await;
-    for store in [&subscriptions, &leads] {
+    for store in [&test_store, &leads] {
         store.context.space.refresh(DataSize { headroom: 1 << 60, ..DataSize::default() });
         assert_eq!(store.context.space.sizes().1, 0, "nothing is available where puts are refused");
     }
     for op in adding() {
-        let response = subscriptions.call(1, op.clone()).await;
+        let response = test_store.call(1, op.clone()).await;
         assert!(says_who_leads(&response), "{op:?}: {response:?}");
         let response = leads.call(1, op.clone()).await;
         assert_eq!(response.result, Some(Answer::Error(NO_SPACE.into())), "{op:?}");
     }
     assert!(matches!(leads.call(1, delete()).await.result, Some(Answer::DeleteRange(_))));
 
-    for store in [&subscriptions, &leads] {
+    for store in [&test_store, &leads] {
         store.context.space.refresh(DataSize { memory: 1 << 60, ..DataSize::default() });
     }
-    assert!(says_who_leads(&subscriptions.call(1, delete()).await));
+    assert!(says_who_leads(&test_store.call(1, delete()).await));
     let waits = leads.call(1, delete()).await.result;
     assert!(matches!(waits, Some(Answer::Refusal(Refusal { reason: Some(Reason::Busy(_)) }))), "{waits:?}");
-    subscriptions.close().await;
+    test_store.close().await;
     leads.close().await;
 }
 

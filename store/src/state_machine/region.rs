@@ -60,8 +60,8 @@ impl RegionMachine for RegionPeer {
         let txns = rebased.as_deref().unwrap_or(batched.all());
         self.data().note_entries(first..=newest(entries), !leases.is_empty());
         // Follows may have been told that there is nothing up to a higher revision. They read from disk when they start again.
-        if is_restored && self.subscriptions().any() {
-            self.subscriptions().end_up_to_term(Term(u64::MAX), &self.not_leader());
+        if is_restored && self.follows().any() {
+            self.follows().end_up_to_term(Term(u64::MAX), &self.not_leader());
         }
         // Without these changes, this replica would differ from the others forever. So the process ends, and applies the entries again
         // after its restart.
@@ -69,7 +69,7 @@ impl RegionMachine for RegionPeer {
             let oldest = txns.iter().map(|txn| txn.revision).min().unwrap_or(i64::MAX);
             let _stale = self.data().before_changes(oldest, is_restored, &mut batch);
             // Locked, so that what a follow reads from disk ends exactly where its live events begin.
-            let mut live = self.subscriptions().lock();
+            let mut live = self.follows().lock();
             let superseded =
                 match self.data().apply_keeping(txns, &locks, &leases, batch, &|key| live.wants_prev_kv(key)) {
                     Ok(superseded) => superseded,
@@ -82,7 +82,7 @@ impl RegionMachine for RegionPeer {
         space.count_applied(logged as u64 + self.data().written_bytes() - written_before);
         if let Err(damage) = published {
             self.poison(&damage.0);
-            self.subscriptions().end_up_to_term(Term(u64::MAX), &not_found());
+            self.follows().end_up_to_term(Term(u64::MAX), &not_found());
         }
     }
 
@@ -122,13 +122,13 @@ impl RegionMachine for RegionPeer {
         }
         self.mark_report_due();
         self.notify_drained(false);
-        if self.subscriptions().any() {
+        if self.follows().any() {
             // The list of follows is locked while a batch is written, and raft must not wait for that. A raft snapshot may replace this
             // peer before the task runs, so the task keeps it.
             let (me, refusal) = (self.weak().upgrade(), self.not_leader());
             self.context().runtime.spawn(async move {
                 if let Some(region) = me {
-                    region.subscriptions().end_up_to_term(term, &refusal);
+                    region.follows().end_up_to_term(term, &refusal);
                 }
             });
         }
@@ -155,14 +155,14 @@ impl RegionMachine for RegionPeer {
         }
         // If only the peers have changed, follows continue.
         let recut = !epoch::serves(region, self.pipeline().region().region_epoch());
-        self.subscriptions().hold_back(recut);
+        self.follows().hold_back(recut);
         self.data().on_region(region);
         self.mark_report_due();
         self.with_pipeline(|pipeline, effects| pipeline.on_region(region.clone(), effects));
-        if recut && self.subscriptions().any() {
-            self.subscriptions().end_up_to_term(Term(u64::MAX), &self.epoch_mismatch());
+        if recut && self.follows().any() {
+            self.follows().end_up_to_term(Term(u64::MAX), &self.epoch_mismatch());
         }
-        self.subscriptions().hold_back(false);
+        self.follows().hold_back(false);
     }
 
     fn on_frozen(&self, frozen: Option<&Frozen>) {
@@ -171,7 +171,7 @@ impl RegionMachine for RegionPeer {
         }
         self.freeze();
         // A follow that is just being added checks afterwards whether this peer still leads.
-        self.subscriptions().end_up_to_term(Term(u64::MAX), &self.not_leader());
+        self.follows().end_up_to_term(Term(u64::MAX), &self.not_leader());
         // Only now: until it is frozen, the pipeline tells outcomes to everyone (rule S4).
         merge::spawn_driver(self);
     }
@@ -189,8 +189,8 @@ impl RegionMachine for RegionPeer {
         self.adopt_leases(leases, |pipeline, leases, effects| pipeline.absorb(merged.clone(), leases, effects));
         self.mark_dirty();
         self.mark_report_due();
-        if self.subscriptions().any() {
-            self.subscriptions().end_up_to_term(Term(u64::MAX), &self.epoch_mismatch());
+        if self.follows().any() {
+            self.follows().end_up_to_term(Term(u64::MAX), &self.epoch_mismatch());
         }
     }
 
@@ -201,7 +201,7 @@ impl RegionMachine for RegionPeer {
     fn on_destroyed(&self) {
         self.end();
         // A follow that is just being added checks afterwards whether this peer still leads, so none remains.
-        self.subscriptions().end_up_to_term(Term(u64::MAX), &self.destroyed_refusal());
+        self.follows().end_up_to_term(Term(u64::MAX), &self.destroyed_refusal());
     }
 }
 
@@ -261,10 +261,10 @@ mod tests {
         let (following, begun) = (test_store.regions.publisher().connect(), Instant::now());
         for id in 1.. {
             let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
-            let subscription = Follow { id, region_id: 1, epoch, after: 1, ..Follow::default() };
-            let order = WatchOrder { order: Some(watch_order::Order::Follow(subscription)), ..WatchOrder::default() };
+            let follow = Follow { id, region_id: 1, epoch, after: 1, ..Follow::default() };
+            let order = WatchOrder { order: Some(watch_order::Order::Follow(follow)), ..WatchOrder::default() };
             following.handle_request(order).expect("a good order");
-            if region.subscriptions().any() {
+            if region.follows().any() {
                 break;
             }
             assert!(begun.elapsed() < Duration::from_secs(60), "it does not lead");
@@ -275,7 +275,7 @@ mod tests {
         let restored = RegionEntry { term: 1, txns, restored: true, ..RegionEntry::default() };
         let entry = DataEntry { index: 1_000, term: Term(1), data: entry::encode(&restored) };
         region.apply(&[entry], WriteBatch::new());
-        assert!(!region.subscriptions().any());
+        assert!(!region.follows().any());
         drop(region);
         test_store.close().await;
     }

@@ -30,7 +30,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::WatchPublisher;
-use super::feed::{FeedSubscriptions, ProxyFeed, SubscribedRegion};
+use super::feed::{FeedFollows, FollowedRegion, ProxyFeed};
 use super::feed_frontier::{self, FeedFrontier};
 use super::frontier_rounds::{FrontierRounds, RevisionRound};
 use super::promised_frontiers::PromisedFrontiers;
@@ -119,10 +119,10 @@ impl FrontierFlushState {
             self.promises.on_checked(id, found.frontier, found.quiescent);
         }
         if all {
-            self.promises.forget_unsubscribed();
+            self.promises.forget_unfollowed();
         }
         for (region, term) in damaged {
-            region.subscriptions().end_up_to_term(term, &not_found());
+            region.follows().end_up_to_term(term, &not_found());
         }
     }
 }
@@ -193,25 +193,23 @@ impl WatchPublisher {
         for feed in feeds {
             let due = feed.pending_frontiers.newest();
             newest_due = due.max(newest_due);
-            let mut subscriptions = feed.subscriptions.lock();
-            if subscriptions.regions.is_empty() {
+            let mut follows = feed.follows.lock();
+            if follows.regions.is_empty() {
                 feed.on_idle();
                 continue;
             }
             // With the feed's follows locked, because each follow marked its region dirty when it was added.
             self.take_dirty(flushes, &mut found);
             if all && flushes.turn.is_multiple_of(CHECK_TURNS) {
-                self.check_known(&subscriptions, &mut flushes.promises);
+                self.check_known(&follows, &mut flushes.promises);
             }
-            let mut next = begin_feed_frontier(&subscriptions, &flushes.promises, max_seen_revision);
-            for (id, followed) in regions_to_check(&subscriptions, &flushes.promises) {
+            let mut next = begin_feed_frontier(&follows, &flushes.promises, max_seen_revision);
+            for (id, followed) in regions_to_check(&follows, &flushes.promises) {
                 let found = found.entry(id).or_insert_with(|| {
                     check_region(flushes.promises.promised_to_dirty(id), &followed.region, confirmed, max_seen_revision)
                 });
-                let after = |subscription: u64| {
-                    subscriptions.by_id.get(&subscription).map_or(0, |subscription| subscription.after)
-                };
-                let holds = next.add_region(id, &found.frontier, &followed.subscriptions, after);
+                let after = |follow: u64| follows.by_id.get(&follow).map_or(0, |follow| follow.after);
+                let holds = next.add_region(id, &found.frontier, &followed.follows, after);
                 let Some((region, term)) = &found.led else { continue };
                 let wanted = feed_frontier::wanted(due, max_seen_revision, all);
                 for LockedRange { range, token, .. } in
@@ -224,8 +222,8 @@ impl WatchPublisher {
                     }
                 }
             }
-            catching += subscriptions.catching_up.len();
-            send_frontier(&feed, &mut subscriptions, next, epoch, compacted);
+            catching += follows.catching_up.len();
+            send_frontier(&feed, &mut follows, next, epoch, compacted);
             is_awaited |= all || feed.pending_frontiers.any();
         }
         flushes.weight = found.len() + catching;
@@ -279,9 +277,8 @@ impl WatchPublisher {
     }
 
     /// Checks that every followed region is dirty or quiescent. Any other is promised nothing.
-    fn check_known(&self, subscriptions: &FeedSubscriptions, promises: &mut PromisedFrontiers<RegionId>) {
-        let unknown: Vec<RegionId> =
-            subscriptions.regions.keys().copied().filter(|id| promises.is_unknown(*id)).collect();
+    fn check_known(&self, follows: &FeedFollows, promises: &mut PromisedFrontiers<RegionId>) {
+        let unknown: Vec<RegionId> = follows.regions.keys().copied().filter(|id| promises.is_unknown(*id)).collect();
         if !unknown.is_empty() {
             promises.mark_dirty(&unknown);
             broken(Invariant::FollowedKnown, format_args!("no flush looks at these followed regions: {unknown:?}"));
@@ -308,40 +305,34 @@ impl WatchPublisher {
 
 /// Chooses the number for the whole store, and lists the quiescent regions if they are promised less.
 fn begin_feed_frontier(
-    subscriptions: &FeedSubscriptions,
+    follows: &FeedFollows,
     promises: &PromisedFrontiers<RegionId>,
     max_seen_revision: i64,
 ) -> FeedFrontier {
     let promised = Frontier::new(promises.promised_to_quiescent());
-    let is_small = subscriptions.regions.len() <= LISTED_REGIONS_MAX;
-    let revision = if is_small { max_seen_revision } else { promised.revision.max(subscriptions.sent_revision) };
+    let is_small = follows.regions.len() <= LISTED_REGIONS_MAX;
+    let revision = if is_small { max_seen_revision } else { promised.revision.max(follows.sent_revision) };
     let mut next = FeedFrontier::new(revision);
     if promised.revision < revision {
-        for (id, followed) in subscriptions.regions.iter().filter(|(id, _)| !promises.is_dirty(**id)) {
-            next.add_region(*id, &promised, &followed.subscriptions, |_| 0);
+        for (id, followed) in follows.regions.iter().filter(|(id, _)| !promises.is_dirty(**id)) {
+            next.add_region(*id, &promised, &followed.follows, |_| 0);
         }
     }
     next
 }
 
 /// Completes `next` with the follows that are catching up, queues it if it is new, and sends all that the feed has queued.
-fn send_frontier(
-    feed: &Arc<ProxyFeed>,
-    subscriptions: &mut FeedSubscriptions,
-    mut next: FeedFrontier,
-    epoch: u64,
-    compacted: i64,
-) {
-    subscriptions.catching_up.retain(|id, subscription| {
-        let progress = subscription.handover.queued();
+fn send_frontier(feed: &Arc<ProxyFeed>, follows: &mut FeedFollows, mut next: FeedFrontier, epoch: u64, compacted: i64) {
+    follows.catching_up.retain(|id, follow| {
+        let progress = follow.handover.queued();
         next.add_catching_up(*id, progress);
         progress < i64::MAX
     });
     let (frontier, reached) = next.finish(epoch, compacted);
-    subscriptions.sent_revision = frontier.revision;
-    if subscriptions.last_frontier.as_ref() != Some(&frontier) {
+    follows.sent_revision = frontier.revision;
+    if follows.last_frontier.as_ref() != Some(&frontier) {
         feed.push_frontier(frontier.clone());
-        subscriptions.last_frontier = Some(frontier);
+        follows.last_frontier = Some(frontier);
     }
     feed.pending_frontiers.covered(reached);
     feed.flush();
@@ -356,13 +347,13 @@ fn pause_after(weight: usize, took: Duration) -> Duration {
 
 /// The followed regions that the flush has to look at.
 fn regions_to_check<'a>(
-    subscriptions: &'a FeedSubscriptions,
+    follows: &'a FeedFollows,
     promises: &PromisedFrontiers<RegionId>,
-) -> Vec<(RegionId, &'a SubscribedRegion)> {
-    match promises.dirty_count() < subscriptions.regions.len() {
-        true => promises.dirty().filter_map(|id| Some((id, subscriptions.regions.get(&id)?))).collect(),
+) -> Vec<(RegionId, &'a FollowedRegion)> {
+    match promises.dirty_count() < follows.regions.len() {
+        true => promises.dirty().filter_map(|id| Some((id, follows.regions.get(&id)?))).collect(),
         false => {
-            let followed = subscriptions.regions.iter().filter(|(id, _)| promises.is_dirty(**id));
+            let followed = follows.regions.iter().filter(|(id, _)| promises.is_dirty(**id));
             followed.map(|(id, followed)| (*id, followed)).collect()
         }
     }
@@ -388,7 +379,7 @@ fn check_region(
     let alone = handle.leads_alone(term).then_some(max_seen_revision);
     let known = region.confirmed_revision(term).max(applied.max(by_round).max(alone).unwrap_or(0));
     sabotage!(F1, let known = max_seen_revision);
-    if region.subscriptions().is_held_back() {
+    if region.follows().is_held_back() {
         return CheckedFrontier::only(last);
     }
     frontier.revision = frontier.revision.min(known).max(last.revision);
@@ -411,7 +402,7 @@ mod tests {
     use braid_proto::key::user_key;
     use braid_proto::pb::{Region, RegionEpoch};
 
-    use super::super::feed::RangeSubscription;
+    use super::super::feed::Follow;
     use super::*;
     use crate::tests::{TestStore, until};
 
@@ -419,7 +410,7 @@ mod tests {
 
     /// Otherwise a follow would be promised what a transaction is still about to write to keys that the region has just lost.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn split_holds_frontier_until_subscriptions_end() {
+    async fn split_holds_frontier_until_follows_end() {
         let store = TestStore::open(1);
         let region = store.regions.get(RegionId(1)).expect("just created");
         let frontier = |max_seen_revision| {
@@ -429,12 +420,12 @@ mod tests {
         };
         let begun = Instant::now();
         until("it leads", async || frontier(5) >= 5).await;
-        region.subscriptions().lock().add(RangeSubscription::without_region(&ProxyFeed::new(1, Default::default()), 7));
+        region.follows().lock().add(Follow::without_region(&ProxyFeed::new(1, Default::default()), 7));
         let epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
         let left = Region { end: user_key(b"m"), epoch, ..(*region.handle().region()).clone() };
         std::thread::scope(|scope| {
             // The follows cannot end meanwhile.
-            let held = region.subscriptions().lock();
+            let held = region.follows().lock();
             scope.spawn(|| region.on_region(&left));
             while region.pipeline().region().end.is_empty() {
                 assert!(begun.elapsed() < LIMIT, "it is not split");
@@ -443,7 +434,7 @@ mod tests {
             assert_eq!(frontier(9), 1);
             drop(held);
         });
-        assert_eq!((frontier(9), region.subscriptions().any()), (9, false));
+        assert_eq!((frontier(9), region.follows().any()), (9, false));
         drop(region);
         store.close().await;
     }
@@ -455,14 +446,14 @@ mod tests {
         let first = store.regions.get(RegionId(1)).expect("just created");
         let open = || store.regions.open(first.data().database(), first.handle().clone());
         let region = open();
-        let subscription = RangeSubscription::without_region(&ProxyFeed::new(1, Default::default()), 7);
-        region.subscriptions().lock().add(Arc::clone(&subscription));
+        let follow = Follow::without_region(&ProxyFeed::new(1, Default::default()), 7);
+        region.follows().lock().add(Arc::clone(&follow));
         region.on_follower(Term(2), None);
         drop(region);
         // Replaces it in the list of peers, too, before any task has run.
         drop(open());
         let ended = async {
-            while !subscription.is_gone() {
+            while !follow.is_gone() {
                 tokio::task::yield_now().await;
             }
         };

@@ -21,7 +21,7 @@ use braid_store_core::pipeline::busy;
 use braid_store_core::view::Damaged;
 
 use super::WatchPublisher;
-use super::feed::RangeSubscription;
+use super::feed::Follow;
 use crate::engine::{
     ChangeReadAhead, EventCursor, EventPage, FrontierSnapshot, HistoryQuota, PastEvent, covered_revision,
 };
@@ -44,7 +44,7 @@ enum CatchUpStep {
 struct CatchUpScan {
     publisher: Arc<WatchPublisher>,
     region: Arc<RegionPeer>,
-    subscription: Arc<RangeSubscription>,
+    follow: Arc<Follow>,
     progress: CatchUpProgress,
     /// The last snapshot, once new events are being kept.
     last: Option<FrontierSnapshot>,
@@ -59,32 +59,24 @@ struct CatchUpProgress {
     quota: HistoryQuota,
 }
 
-/// Reads the past of `subscription` and then lets it go live, or ends it.
+/// Reads the past of `follow` and then lets it go live, or ends it.
 pub async fn run(
     publisher: Arc<WatchPublisher>,
     region: Arc<RegionPeer>,
-    subscription: Arc<RangeSubscription>,
+    follow: Arc<Follow>,
     limit: Option<HistoryLimit>,
 ) {
     metrics::counter!("braid_watch_catch_ups_total").increment(1);
     let limit =
         limit.map(|limit| HistoryLimit { heard: limit.heard.max(publisher.sequencer.max_seen_revision().1), ..limit });
-    let ahead = publisher.read_ahead.lock().take(&subscription.range, subscription.after);
-    let progress = CatchUpProgress {
-        cursor: (subscription.after, u32::MAX),
-        ahead,
-        quota: HistoryQuota { limit, exceeded_at: None },
-    };
-    let is_short = region.data().has_changes_in_memory(subscription.after);
-    let past = CatchUpScan {
-        publisher: Arc::clone(&publisher),
-        region,
-        subscription: Arc::clone(&subscription),
-        progress,
-        last: None,
-    };
+    let ahead = publisher.read_ahead.lock().take(&follow.range, follow.after);
+    let progress =
+        CatchUpProgress { cursor: (follow.after, u32::MAX), ahead, quota: HistoryQuota { limit, exceeded_at: None } };
+    let is_short = region.data().has_changes_in_memory(follow.after);
+    let past =
+        CatchUpScan { publisher: Arc::clone(&publisher), region, follow: Arc::clone(&follow), progress, last: None };
     // Boxed, because the task would have room for several copies, and a hundred thousand follows can wait for their turns.
-    page_by_page(&subscription, is_short, Box::new(past), |past| past.read_on()).await;
+    page_by_page(&follow, is_short, Box::new(past), |past| past.read_on()).await;
     publisher.request_flush();
 }
 
@@ -101,7 +93,7 @@ enum NextPage {
 /// Calls `read_on` until there is no more to read, each time after waiting for the follow's turn and for room in the proxy's queue.
 /// The first turn of a past that `is_short` comes from a queue of its own.
 async fn page_by_page<P: Send + 'static>(
-    subscription: &Arc<RangeSubscription>,
+    follow: &Arc<Follow>,
     mut is_short: bool,
     mut past: P,
     read_on: fn(&mut P) -> NextPage,
@@ -109,15 +101,12 @@ async fn page_by_page<P: Send + 'static>(
     let mut turn = None;
     loop {
         if turn.is_none() {
-            let turns = if std::mem::take(&mut is_short) {
-                &subscription.feed.short_catch_ups
-            } else {
-                &subscription.feed.catch_ups
-            };
+            let turns =
+                if std::mem::take(&mut is_short) { &follow.feed.short_catch_ups } else { &follow.feed.catch_ups };
             turn = turns.acquire().await.ok();
         }
         // With the turn, so that only a few pages can exceed the room.
-        if !Box::pin(subscription.feed.wait_for_room(|| !subscription.is_gone())).await {
+        if !Box::pin(follow.feed.wait_for_room(|| !follow.is_gone())).await {
             return;
         }
         let read = world::off_thread(move || {
@@ -130,21 +119,21 @@ async fn page_by_page<P: Send + 'static>(
             Ok((_, NextPage::Never)) => return,
             Err(error) => {
                 tracing::error!(%error, "watch catch-up failed");
-                return subscription.end_with(Some(busy("failed to read the watch history")), 0);
+                return follow.end_with(Some(busy("failed to read the watch history")), 0);
             }
         }
     }
 }
 
 /// Makes the follow live at once if its region has no event above `after`. Returns false if past events have to be read.
-pub fn try_go_live(region: &RegionPeer, subscription: &Arc<RangeSubscription>) -> bool {
-    let mut live = region.subscriptions().lock();
-    if region.data().max_applied() > subscription.after {
+pub fn try_go_live(region: &RegionPeer, follow: &Arc<Follow>) -> bool {
+    let mut live = region.follows().lock();
+    if region.data().max_applied() > follow.after {
         return false;
     }
-    match live.join(subscription, region.data()) {
+    match live.join(follow, region.data()) {
         Ok(Some(_)) => {
-            live.go_live(subscription);
+            live.go_live(follow);
             true
         }
         Ok(None) => true,
@@ -164,7 +153,7 @@ impl CatchUpScan {
             Err(damage) => {
                 self.region.poison(&damage.0);
                 let why = self.region.without_data().unwrap_or_else(|| busy("the region's data is damaged"));
-                self.subscription.end_with(Some(why), 0);
+                self.follow.end_with(Some(why), 0);
             }
         }
         NextPage::Never
@@ -180,30 +169,30 @@ impl CatchUpScan {
         // Changes above what was heard may be from a restore, which can still add lower ones.
         if self.region.data().max_applied() <= max_seen_revision {
             let ahead = std::mem::take(&mut self.progress.ahead);
-            self.publisher.read_ahead.lock().insert(&self.subscription.range, next_revision - 1, ahead);
+            self.publisher.read_ahead.lock().insert(&self.follow.range, next_revision - 1, ahead);
         }
-        self.subscription.end_at_limit(next_revision);
+        self.follow.end_at_limit(next_revision);
     }
 
     fn next_page(&mut self) -> Result<CatchUpStep, Damaged> {
-        let (region, subscription) = (&self.region, &self.subscription);
+        let (region, follow) = (&self.region, &self.follow);
         if let Some(last) = &self.last {
-            let step = page(region, last, subscription, &mut self.progress, i64::MAX)?;
+            let step = page(region, last, follow, &mut self.progress, i64::MAX)?;
             if let CatchUpStep::Done = step {
-                region.subscriptions().lock().go_live(subscription);
+                region.follows().lock().go_live(follow);
             }
             return Ok(step);
         }
-        let moment = region.data().frontier_snapshot(&subscription.range, subscription.after)?;
+        let moment = region.data().frontier_snapshot(&follow.range, follow.after)?;
         if moment.frontier > self.progress.cursor.0 {
-            match page(region, &moment, subscription, &mut self.progress, moment.frontier)? {
+            match page(region, &moment, follow, &mut self.progress, moment.frontier)? {
                 CatchUpStep::Done => {}
                 unfinished => return Ok(unfinished),
             }
         }
         // The rest is not final, so another follow could not continue within it.
         self.progress.quota.limit = None;
-        self.last = region.subscriptions().lock().join(subscription, region.data())?;
+        self.last = region.follows().lock().join(follow, region.data())?;
         Ok(if self.last.is_some() { CatchUpStep::More } else { CatchUpStep::Over })
     }
 }
@@ -212,36 +201,35 @@ impl CatchUpScan {
 fn page(
     region: &RegionPeer,
     moment: &FrontierSnapshot,
-    subscription: &Arc<RangeSubscription>,
+    follow: &Arc<Follow>,
     CatchUpProgress { cursor, ahead, quota }: &mut CatchUpProgress,
     upto: i64,
 ) -> Result<CatchUpStep, Damaged> {
-    if !moment.snapshot.range().contains_range(&subscription.range) {
+    if !moment.snapshot.range().contains_range(&follow.range) {
         // The region has just lost some of these keys, and with them their past and their locks. So this would be a promise about keys that
         // were not read. The follow is about to be ended.
         return Ok(CatchUpStep::Over);
     }
-    let read =
-        moment.snapshot.past_events_within(&subscription.range, *cursor, upto, subscription.prev_kv, ahead, quota);
+    let read = moment.snapshot.past_events_within(&follow.range, *cursor, upto, follow.prev_kv, ahead, quota);
     if let Some(why) = region.without_data() {
         // Another peer leads by now, and this data was deleted or replaced while it was read. So events may be missing.
-        subscription.end_with(Some(why), 0);
+        follow.end_with(Some(why), 0);
         return Ok(CatchUpStep::Over);
     }
     let (events, next) = match read? {
         EventPage::Events { events, next } => (events, next),
         EventPage::Compacted(boundary) => {
-            subscription.end_with(None, boundary);
+            follow.end_with(None, boundary);
             return Ok(CatchUpStep::Over);
         }
     };
-    for events in by_revision(subscription.id, events) {
-        if !subscription.send_past(events) {
+    for events in by_revision(follow.id, events) {
+        if !follow.send_past(events) {
             return Ok(CatchUpStep::Over);
         }
     }
     *cursor = next.unwrap_or((upto, u32::MAX));
-    subscription.handover.read(covered_revision(*cursor), moment.frontier);
+    follow.handover.read(covered_revision(*cursor), moment.frontier);
     Ok(match quota.exceeded_at {
         Some(next_revision) => CatchUpStep::Limited { next_revision },
         None if next.is_some() => CatchUpStep::More,
@@ -278,13 +266,13 @@ mod tests {
         let store = TestStore::open(2);
         let region = store.regions.get(RegionId(1)).expect("just created");
         // It follows all keys, of which the region has the first half.
-        let subscription = RangeSubscription::without_region(&ProxyFeed::new(1, Default::default()), 7);
-        let moment = region.data().frontier_snapshot(&subscription.range, subscription.after).expect("readable");
+        let follow = Follow::without_region(&ProxyFeed::new(1, Default::default()), 7);
+        let moment = region.data().frontier_snapshot(&follow.range, follow.after).expect("readable");
         assert!(matches!(
-            page(&region, &moment, &subscription, &mut CatchUpProgress::default(), moment.frontier),
+            page(&region, &moment, &follow, &mut CatchUpProgress::default(), moment.frontier),
             Ok(CatchUpStep::Over)
         ));
-        assert_eq!(subscription.handover.queued(), 0);
+        assert_eq!(follow.handover.queued(), 0);
         drop((moment, region));
         store.close().await;
     }
@@ -293,14 +281,14 @@ mod tests {
     async fn nothing_is_promised_about_data_that_a_raft_snapshot_has_replaced() {
         let store = TestStore::open(1);
         let region = store.regions.get(RegionId(1)).expect("just created");
-        let subscription = RangeSubscription::without_region(&ProxyFeed::new(1, Default::default()), 7);
-        let moment = region.data().frontier_snapshot(&subscription.range, subscription.after).expect("readable");
+        let follow = Follow::without_region(&ProxyFeed::new(1, Default::default()), 7);
+        let moment = region.data().frontier_snapshot(&follow.range, follow.after).expect("readable");
         let next = store.regions.open(region.data().database(), region.handle().clone());
         assert!(matches!(
-            page(&region, &moment, &subscription, &mut CatchUpProgress::default(), moment.frontier),
+            page(&region, &moment, &follow, &mut CatchUpProgress::default(), moment.frontier),
             Ok(CatchUpStep::Over)
         ));
-        assert_eq!((subscription.handover.queued(), subscription.is_gone()), (0, true));
+        assert_eq!((follow.handover.queued(), follow.is_gone()), (0, true));
         drop((moment, region, next));
         store.close().await;
     }
@@ -308,9 +296,9 @@ mod tests {
     #[tokio::test]
     async fn a_panic_while_the_past_is_read_ends_the_follow_with_a_refusal() {
         let feed = ProxyFeed::new(1, Default::default());
-        let subscription = RangeSubscription::without_region(&feed, 7);
-        page_by_page(&subscription, false, (), |()| panic!("a page that cannot be read")).await;
-        assert!(subscription.is_gone());
+        let follow = Follow::without_region(&feed, 7);
+        page_by_page(&follow, false, (), |()| panic!("a page that cannot be read")).await;
+        assert!(follow.is_gone());
         let news = feed.take().await.expect("an open feed");
         let [FeedMessage { news: Some(feed_message::News::Left(left)) }] = &news[..] else { panic!("{news:?}") };
         let reason = left.refusal.as_ref().and_then(|refusal| refusal.reason.as_ref());
@@ -322,10 +310,10 @@ mod tests {
         let (store, feed) = (TestStore::open(1), ProxyFeed::new(1, Default::default()));
         let region = store.regions.get(RegionId(1)).expect("just created");
         let after = |revision: i64| {
-            let mut subscription = RangeSubscription::without_region(&feed, revision as u64);
-            Arc::get_mut(&mut subscription).expect("just created").after = revision;
-            region.subscriptions().lock().add(Arc::clone(&subscription));
-            subscription
+            let mut follow = Follow::without_region(&feed, revision as u64);
+            Arc::get_mut(&mut follow).expect("just created").after = revision;
+            region.follows().lock().add(Arc::clone(&follow));
+            follow
         };
         let told = async |count| {
             let mut told = Vec::new();
@@ -340,8 +328,7 @@ mod tests {
             told.sort_unstable();
             told
         };
-        let catch_up =
-            |subscription| run(Arc::clone(store.regions.publisher()), Arc::clone(&region), subscription, None);
+        let catch_up = |follow| run(Arc::clone(store.regions.publisher()), Arc::clone(&region), follow, None);
         let all = async {
             while !region.leads() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -374,10 +361,9 @@ mod tests {
         until("it leads", async || region.leads()).await;
         store.put(1, "small", 1).await;
         store.put(1, "large", 100 << 10).await;
-        let subscription = RangeSubscription::without_region(&feed, 7);
-        let reading =
-            tokio::spawn(run(Arc::clone(store.regions.publisher()), region, Arc::clone(&subscription), limit));
-        until("the page is queued", async || subscription.is_gone() || subscription.handover.queued() >= 3).await;
+        let follow = Follow::without_region(&feed, 7);
+        let reading = tokio::spawn(run(Arc::clone(store.regions.publisher()), region, Arc::clone(&follow), limit));
+        until("the page is queued", async || follow.is_gone() || follow.handover.queued() >= 3).await;
         let (mut revisions, mut end) = (Vec::new(), None);
         for news in feed.take().await.expect("an open feed") {
             match news.news {
@@ -397,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn subscription_ends_at_limit_unless_revision_is_required() {
+    async fn follow_ends_at_limit_unless_revision_is_required() {
         let limit = |required| Some(HistoryLimit { bytes: 1_000, required, heard: 0 });
         assert_eq!(catch_up_past_large_event(limit(1)).await, (vec![2], Some(3)));
         assert_eq!(catch_up_past_large_event(limit(3)).await, (vec![2, 3], None));
@@ -407,16 +393,16 @@ mod tests {
     async fn one_with_a_long_past_lets_others_have_their_turn() {
         let feed = ProxyFeed::new(1, Default::default());
         // More than can read at the same time, and none of them ever finishes.
-        let long: Vec<_> = (1..=9).map(|id| RangeSubscription::without_region(&feed, id)).collect();
-        let read = long.iter().cloned().map(|subscription| {
-            let reading = async move { page_by_page(&subscription, false, (), |()| NextPage::Later).await };
+        let long: Vec<_> = (1..=9).map(|id| Follow::without_region(&feed, id)).collect();
+        let read = long.iter().cloned().map(|follow| {
+            let reading = async move { page_by_page(&follow, false, (), |()| NextPage::Later).await };
             tokio::spawn(reading)
         });
         let reading: Vec<_> = read.collect();
-        let short = RangeSubscription::without_region(&feed, 99);
+        let short = Follow::without_region(&feed, 99);
         let read = page_by_page(&short, false, (), |()| NextPage::Never);
         tokio::time::timeout(Duration::from_secs(60), read).await.expect("it has had its turn");
-        long.iter().for_each(|subscription| subscription.end());
+        long.iter().for_each(|follow| follow.end());
         for reading in reading {
             reading.await.expect("it ends when it is not wanted");
         }

@@ -1,7 +1,7 @@
 //! How a follow passes from its past events to new ones: none is left out, sent twice, or sent after the follow has ended.
 //!
 //! Three threads are involved. One reads the past, one applies entries and sends what they did, and one may end the follow. The first two
-//! hold the region's lock ([`super::subscriptions`]) when they call [`CatchUpHandover::join`], [`CatchUpHandover::go_live`] and [`CatchUpHandover::on_event`]. So
+//! hold the region's lock ([`super::region_follows`]) when they call [`CatchUpHandover::join`], [`CatchUpHandover::go_live`] and [`CatchUpHandover::on_event`]. So
 //! everything that is applied before the follow joins is in the snapshot taken at that moment. Everything that is applied later waits here
 //! until the snapshot has been read.
 //!
@@ -23,13 +23,13 @@ const WAITING_BYTES_MAX: usize = 16 << 20;
 /// How far a follow is. `E`: events that belong together.
 pub struct CatchUpHandover<E> {
     /// Locked while anything is queued for the follow.
-    phase: Mutex<SubscriptionPhase<E>>,
+    phase: Mutex<FollowPhase<E>>,
     /// The revision up to which the follow's events are queued. Inclusive; only increases. `i64::MAX` once the follow is live, and so is as
     /// far as its region.
     queued: AtomicI64,
 }
 
-enum SubscriptionPhase<E> {
+enum FollowPhase<E> {
     /// The follow is reading its past events from disk, and will also find there the events that are applied meanwhile.
     Past,
     /// The follow is reading its last past events. Newer events wait here, in the order of the log.
@@ -56,7 +56,7 @@ pub enum EventAction {
 impl<E> CatchUpHandover<E> {
     /// Starts at the beginning of the past. Events above `after` are wanted.
     pub fn new(after: i64) -> Self {
-        Self { phase: Mutex::new(SubscriptionPhase::Past), queued: AtomicI64::new(after) }
+        Self { phase: Mutex::new(FollowPhase::Past), queued: AtomicI64::new(after) }
     }
 
     /// The revision up to which the follow's events are queued, provided that its region has reached that revision.
@@ -71,22 +71,22 @@ impl<E> CatchUpHandover<E> {
     }
 
     pub fn is_over(&self) -> bool {
-        matches!(*self.phase.lock(), SubscriptionPhase::Over)
+        matches!(*self.phase.lock(), FollowPhase::Over)
     }
 
     /// Queues past events by calling `tell`. Returns `None` if the follow has ended.
     pub fn send_past<T>(&self, tell: impl FnOnce() -> T) -> Option<T> {
         let phase = self.phase.lock();
-        (!matches!(*phase, SubscriptionPhase::Over)).then(tell)
+        (!matches!(*phase, FollowPhase::Over)).then(tell)
     }
 
     /// New events are kept from now on. Returns false if the follow has ended.
     pub fn join(&self) -> bool {
         let mut phase = self.phase.lock();
-        if matches!(*phase, SubscriptionPhase::Over) {
+        if matches!(*phase, FollowPhase::Over) {
             return false;
         }
-        *phase = SubscriptionPhase::Joining { waiting: Vec::new(), bytes: 0 };
+        *phase = FollowPhase::Joining { waiting: Vec::new(), bytes: 0 };
         true
     }
 
@@ -94,18 +94,18 @@ impl<E> CatchUpHandover<E> {
     /// calling `tell`.
     pub fn go_live(&self, tell: impl FnMut(E)) {
         let mut phase = self.phase.lock();
-        let SubscriptionPhase::Joining { waiting, .. } = &mut *phase else { return };
+        let FollowPhase::Joining { waiting, .. } = &mut *phase else { return };
         std::mem::take(waiting).into_iter().for_each(tell);
-        *phase = SubscriptionPhase::Live;
+        *phase = FollowPhase::Live;
         self.queued.store(i64::MAX, Ordering::SeqCst);
     }
 
     /// Decides what to do with new events. If they have to be kept, `event` creates them and returns their size.
     pub fn on_event(&self, event: impl FnOnce() -> (E, usize)) -> EventAction {
         match &mut *self.phase.lock() {
-            SubscriptionPhase::Live => EventAction::Now,
-            SubscriptionPhase::Past | SubscriptionPhase::Over => EventAction::Settled,
-            SubscriptionPhase::Joining { waiting, bytes } => {
+            FollowPhase::Live => EventAction::Now,
+            FollowPhase::Past | FollowPhase::Over => EventAction::Settled,
+            FollowPhase::Joining { waiting, bytes } => {
                 let (event, size) = event();
                 *bytes += size;
                 if waiting.len() >= world::limit(WAITING_MAX) || *bytes > WAITING_BYTES_MAX {
@@ -120,8 +120,8 @@ impl<E> CatchUpHandover<E> {
     /// Ends the follow. `say` queues the message about it, and is not called if the follow had ended before.
     pub fn end(&self, say: impl FnOnce()) {
         let mut phase = self.phase.lock();
-        if !matches!(*phase, SubscriptionPhase::Over) {
-            *phase = SubscriptionPhase::Over;
+        if !matches!(*phase, FollowPhase::Over) {
+            *phase = FollowPhase::Over;
             say();
         }
     }

@@ -1,6 +1,6 @@
-//! What is sent to one proxy: a queue of news, which is limited, and the subscriptions that it is about.
+//! What is sent to one proxy: a limited queue of messages, and the proxy's follows.
 //!
-//! Lock order, outermost first: a region's [`super::subscriptions::RegionSubscriptions`]; a subscription's `out`; a feed's `subscriptions`; a feed's `queue`.
+//! Lock order, outermost first: a region's [`super::region_follows::RegionFollows`]; a follow's `handover`; a feed's `follows`; a feed's `queue`.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -53,7 +53,7 @@ fn messages_max() -> usize {
 pub struct ProxyFeed {
     /// Identifies the feed in this process.
     pub id: u64,
-    pub subscriptions: Mutex<FeedSubscriptions>,
+    pub follows: Mutex<FeedFollows>,
     /// Permits to read the past.
     pub catch_ups: Semaphore,
     /// Permits to read the past, for follows that are nearly up to date, so that those do not wait behind long catch-ups.
@@ -85,14 +85,14 @@ struct LastFrontier {
     frontier: StoreFrontier,
 }
 
-/// See [`ProxyFeed::subscriptions`].
+/// See [`ProxyFeed::follows`].
 #[derive(Default)]
-pub struct FeedSubscriptions {
-    pub by_id: FxHashMap<u64, Arc<RangeSubscription>>,
+pub struct FeedFollows {
+    pub by_id: FxHashMap<u64, Arc<Follow>>,
     /// Regions with follows.
-    pub regions: FxHashMap<RegionId, SubscribedRegion>,
+    pub regions: FxHashMap<RegionId, FollowedRegion>,
     /// The follows that are reading their past events.
-    pub catching_up: FxHashMap<u64, Arc<RangeSubscription>>,
+    pub catching_up: FxHashMap<u64, Arc<Follow>>,
     /// The last frontier that was sent.
     pub last_frontier: Option<StoreFrontier>,
     /// The highest number that was sent for the whole store. Later ones are no lower.
@@ -100,14 +100,14 @@ pub struct FeedSubscriptions {
 }
 
 /// What a proxy follows of one region.
-pub struct SubscribedRegion {
+pub struct FollowedRegion {
     pub region: Weak<RegionPeer>,
     /// Ids of follows, by their range.
-    pub subscriptions: IntervalTree<Vec<u64>>,
+    pub follows: IntervalTree<Vec<u64>>,
 }
 
 /// A range of a region that a proxy follows.
-pub struct RangeSubscription {
+pub struct Follow {
     /// The feed on which the follow's events are sent.
     pub feed: Arc<ProxyFeed>,
     /// The proxy's id for the follow.
@@ -128,7 +128,7 @@ pub struct RangeSubscription {
 }
 
 /// Identifies a follow in the whole store: the id of its feed, and its own.
-pub type SubscriptionKey = (u64, u64);
+pub type FollowKey = (u64, u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeedFull;
@@ -137,7 +137,7 @@ impl ProxyFeed {
     pub fn new(id: u64, budget: MemoryBudget) -> Arc<Self> {
         Arc::new(Self {
             id,
-            subscriptions: Mutex::default(),
+            follows: Mutex::default(),
             catch_ups: Semaphore::new(CATCH_UPS),
             short_catch_ups: Semaphore::new(CATCH_UPS),
             queue: Mutex::default(),
@@ -149,7 +149,7 @@ impl ProxyFeed {
     }
 
     /// Queues past events of any size. The caller has [waited for room](Self::wait_for_room), which bounds them.
-    pub fn push_past(&self, to: &RangeSubscription, events: RegionEvents) {
+    pub fn push_past(&self, to: &Follow, events: RegionEvents) {
         let bytes = events.encoded_len();
         let mut queue = self.queue.lock();
         queue.last_frontier.check(std::iter::once(to), events.revision);
@@ -159,11 +159,7 @@ impl ProxyFeed {
 
     /// Queues new events, if there is room. They are taken together with the frontier that follows at once, or after [`Self::flush`]. `to`
     /// are the follows that they are for, all in one region.
-    pub fn push_live<'f>(
-        &self,
-        to: impl Iterator<Item = &'f RangeSubscription>,
-        events: RegionEvents,
-    ) -> Result<(), FeedFull> {
+    pub fn push_live<'f>(&self, to: impl Iterator<Item = &'f Follow>, events: RegionEvents) -> Result<(), FeedFull> {
         let bytes = events.encoded_len();
         let mut queue = self.queue.lock();
         queue.last_frontier.check(to, events.revision);
@@ -205,10 +201,10 @@ impl ProxyFeed {
         false
     }
 
-    /// Queues the message that `subscription` has joined. The feed's follows must be locked, so that no frontier comes in between.
-    pub fn push_joined(&self, subscription: &RangeSubscription) {
-        subscription.since.store(self.queue.lock().last_frontier.count, Ordering::Relaxed);
-        let joined = Joined { id: subscription.id, term: subscription.term.0, frontier: subscription.after };
+    /// Queues the message that `follow` has joined. The feed's follows must be locked, so that no frontier comes in between.
+    pub fn push_joined(&self, follow: &Follow) {
+        follow.since.store(self.queue.lock().last_frontier.count, Ordering::Relaxed);
+        let joined = Joined { id: follow.id, term: follow.term.0, frontier: follow.after };
         self.push_small(feed_message::News::Joined(joined));
     }
 
@@ -247,7 +243,7 @@ impl ProxyFeed {
         self.release_queued(&mut self.queue.lock());
     }
 
-    /// The next news; `None` once the feed is closed.
+    /// The next messages; `None` once the feed is closed.
     pub async fn take(&self) -> Option<Vec<FeedMessage>> {
         loop {
             let filled = self.filled.notified();
@@ -284,42 +280,42 @@ impl ProxyFeed {
         self.room.notify_waiters();
         self.filled.notify_one();
         let gone = {
-            let mut subscriptions = self.subscriptions.lock();
-            let gone: Vec<_> = subscriptions.by_id.drain().map(|(_, subscription)| subscription).collect();
-            *subscriptions = FeedSubscriptions::default();
+            let mut follows = self.follows.lock();
+            let gone: Vec<_> = follows.by_id.drain().map(|(_, follow)| follow).collect();
+            *follows = FeedFollows::default();
             gone
         };
-        for subscription in gone {
+        for follow in gone {
             metrics::gauge!("braid_watch_follows").decrement(1.0);
-            subscription.end();
+            follow.end();
         }
     }
 
-    pub fn unsubscribe(&self, id: u64) {
-        let subscription = self.subscriptions.lock().by_id.get(&id).map(Arc::clone);
-        if let Some(subscription) = subscription {
-            subscription.end();
-            self.forget(&subscription);
+    pub fn unfollow(&self, id: u64) {
+        let follow = self.follows.lock().by_id.get(&id).map(Arc::clone);
+        if let Some(follow) = follow {
+            follow.end();
+            self.forget(&follow);
         }
     }
 
     /// Removes a follow that has ended from the list.
-    pub fn forget(&self, subscription: &RangeSubscription) {
-        let mut subscriptions = self.subscriptions.lock();
-        if subscriptions.by_id.remove(&subscription.id).is_none() {
+    pub fn forget(&self, follow: &Follow) {
+        let mut follows = self.follows.lock();
+        if follows.by_id.remove(&follow.id).is_none() {
             return;
         }
         metrics::gauge!("braid_watch_follows").decrement(1.0);
-        subscriptions.catching_up.remove(&subscription.id);
-        let Some(followed) = subscriptions.regions.get_mut(&subscription.region_id) else { return };
-        if let Some(same) = followed.subscriptions.get_mut(&subscription.range) {
-            same.retain(|id| *id != subscription.id);
+        follows.catching_up.remove(&follow.id);
+        let Some(followed) = follows.regions.get_mut(&follow.region_id) else { return };
+        if let Some(same) = followed.follows.get_mut(&follow.range) {
+            same.retain(|id| *id != follow.id);
             if same.is_empty() {
-                followed.subscriptions.remove(&subscription.range);
+                followed.follows.remove(&follow.range);
             }
         }
-        if followed.subscriptions.is_empty() {
-            subscriptions.regions.remove(&subscription.region_id);
+        if followed.follows.is_empty() {
+            follows.regions.remove(&follow.region_id);
         }
     }
 
@@ -348,17 +344,16 @@ impl ProxyFeed {
     }
 }
 
-impl FeedSubscriptions {
+impl FeedFollows {
     /// Adds a follow that is reading its past.
-    pub fn add(&mut self, subscription: &Arc<RangeSubscription>) {
-        self.by_id.insert(subscription.id, Arc::clone(subscription));
-        self.catching_up.insert(subscription.id, Arc::clone(subscription));
-        let none =
-            || SubscribedRegion { region: Weak::clone(&subscription.region), subscriptions: IntervalTree::default() };
-        let followed = &mut self.regions.entry(subscription.region_id).or_insert_with(none).subscriptions;
-        match followed.get_mut(&subscription.range) {
-            Some(same) => same.push(subscription.id),
-            None => followed.insert(subscription.range.clone(), vec![subscription.id]),
+    pub fn add(&mut self, follow: &Arc<Follow>) {
+        self.by_id.insert(follow.id, Arc::clone(follow));
+        self.catching_up.insert(follow.id, Arc::clone(follow));
+        let none = || FollowedRegion { region: Weak::clone(&follow.region), follows: IntervalTree::default() };
+        let followed = &mut self.regions.entry(follow.region_id).or_insert_with(none).follows;
+        match followed.get_mut(&follow.range) {
+            Some(same) => same.push(follow.id),
+            None => followed.insert(follow.range.clone(), vec![follow.id]),
         }
     }
 }
@@ -375,44 +370,44 @@ impl FeedQueue {
 }
 
 impl LastFrontier {
-    /// The frontier that `subscription` was promised.
-    fn promised(&self, subscription: &RangeSubscription) -> i64 {
-        if self.count <= subscription.since.load(Ordering::Relaxed) {
-            return subscription.after;
+    /// The frontier that `follow` was promised.
+    fn promised(&self, follow: &Follow) -> i64 {
+        if self.count <= follow.since.load(Ordering::Relaxed) {
+            return follow.after;
         }
         let StoreFrontier { revision, lower, catching_up, .. } = &self.frontier;
-        let region = lower.binary_search_by_key(&subscription.region_id.0, |lower| lower.region_id);
+        let region = lower.binary_search_by_key(&follow.region_id.0, |lower| lower.region_id);
         let region = region.map_or(*revision, |at| lower[at].revision);
-        let past = catching_up.binary_search_by_key(&subscription.id, |late| late.id);
-        past.map_or(region, |at| region.min(catching_up[at].revision)).max(subscription.after)
+        let past = catching_up.binary_search_by_key(&follow.id, |late| late.id);
+        past.map_or(region, |at| region.min(catching_up[at].revision)).max(follow.after)
     }
 
     /// Checks that events of `revision` are above what their follows were promised (rule F1). If they are not, they are sent anyway: the
     /// proxy notices it, too, and may still be able to deliver them.
-    fn check<'f>(&self, mut to: impl Iterator<Item = &'f RangeSubscription>, revision: i64) {
+    fn check<'f>(&self, mut to: impl Iterator<Item = &'f Follow>, revision: i64) {
         // The usual case: newer than everything that was promised.
         if revision > self.frontier.revision {
             return;
         }
-        if let Some(subscription) = to.find(|subscription| revision <= self.promised(subscription)) {
+        if let Some(follow) = to.find(|follow| revision <= self.promised(follow)) {
             broken(
                 Invariant::FrontierSaid,
                 format_args!(
                     "an event of {} at revision {revision} goes to follow {} of feed {}, which was told that everything up to {} \
                      had been said (term {}, followed after {})",
-                    subscription.region_id,
-                    subscription.id,
-                    subscription.feed.id,
-                    self.promised(subscription),
-                    subscription.term.0,
-                    subscription.after,
+                    follow.region_id,
+                    follow.id,
+                    follow.feed.id,
+                    self.promised(follow),
+                    follow.term.0,
+                    follow.after,
                 ),
             );
         }
     }
 }
 
-impl RangeSubscription {
+impl Follow {
     /// A follow for tests, of a region that is not on this store.
     #[cfg(test)]
     pub fn without_region(feed: &Arc<ProxyFeed>, id: u64) -> Arc<Self> {
@@ -432,7 +427,7 @@ impl RangeSubscription {
     }
 
     /// The key that identifies the follow, and by which follows are sorted.
-    pub fn key(&self) -> SubscriptionKey {
+    pub fn key(&self) -> FollowKey {
         (self.feed.id, self.id)
     }
 
@@ -440,7 +435,7 @@ impl RangeSubscription {
         self.handover.is_over()
     }
 
-    /// Queues past events. Returns false if it has ended.
+    /// Queues past events. Returns false if the follow has ended.
     pub fn send_past(&self, events: RegionEvents) -> bool {
         self.handover.send_past(|| self.feed.push_past(self, events)).is_some()
     }
@@ -462,7 +457,7 @@ impl RangeSubscription {
     pub fn end(&self) {
         self.handover.end(|| {});
         if let Some(region) = self.region.upgrade() {
-            region.subscriptions().remove(self);
+            region.follows().remove(self);
         }
     }
 

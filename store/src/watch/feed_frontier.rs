@@ -20,13 +20,13 @@ const HELD_MAX: usize = 1_024;
 pub struct FeedFrontier {
     max_seen_revision: i64,
     lower: Vec<RegionFrontier>,
-    subscriptions: BTreeMap<u64, i64>,
+    follows: BTreeMap<u64, i64>,
 }
 
 impl FeedFrontier {
     /// Starts with everything that was heard.
     pub fn new(max_seen_revision: i64) -> Self {
-        Self { max_seen_revision, lower: Vec::new(), subscriptions: BTreeMap::new() }
+        Self { max_seen_revision, lower: Vec::new(), follows: BTreeMap::new() }
     }
 
     /// Adds a region, which is at `frontier`; `followed` is what the proxy follows there. Returns the locks that hold some of that back.
@@ -65,24 +65,24 @@ impl FeedFrontier {
         if is_lower {
             self.lower.push(RegionFrontier { region_id: id.0, revision });
         }
-        named.into_iter().for_each(|(id, revision)| least(&mut self.subscriptions, id, revision));
+        named.into_iter().for_each(|(id, revision)| least(&mut self.follows, id, revision));
         holds
     }
 
     /// Adds a follow that is reading its past, and has been sent everything up to `revision`.
     pub fn add_catching_up(&mut self, id: u64, revision: i64) {
         if revision < self.max_seen_revision {
-            least(&mut self.subscriptions, id, revision);
+            least(&mut self.follows, id, revision);
         }
     }
 
     /// The frontier to send, and the revision up to which everything is covered.
     pub fn finish(self, heard_epoch: u64, compacted: i64) -> (StoreFrontier, i64) {
-        let Self { max_seen_revision, mut lower, subscriptions } = self;
+        let Self { max_seen_revision, mut lower, follows } = self;
         lower.sort_unstable_by_key(|region| region.region_id);
         let regions = lower.iter().map(|region| region.revision);
-        let reached = regions.chain(subscriptions.values().copied()).fold(max_seen_revision, i64::min);
-        let catching_up = subscriptions.into_iter().map(|(id, revision)| FollowFrontier { id, revision }).collect();
+        let reached = regions.chain(follows.values().copied()).fold(max_seen_revision, i64::min);
+        let catching_up = follows.into_iter().map(|(id, revision)| FollowFrontier { id, revision }).collect();
         (StoreFrontier { revision: max_seen_revision, compacted, lower, catching_up, heard_epoch }, reached)
     }
 }
@@ -93,8 +93,8 @@ pub fn wanted(due: i64, max_seen_revision: i64, ticked: bool) -> i64 {
     if ticked { due.max(max_seen_revision) } else { due }
 }
 
-fn least(subscriptions: &mut BTreeMap<u64, i64>, id: u64, revision: i64) {
-    subscriptions.entry(id).and_modify(|known| *known = revision.min(*known)).or_insert(revision);
+fn least(follows: &mut BTreeMap<u64, i64>, id: u64, revision: i64) {
+    follows.entry(id).and_modify(|known| *known = revision.min(*known)).or_insert(revision);
 }
 
 #[cfg(test)]
@@ -119,8 +119,8 @@ mod tests {
     fn finished(next: FeedFrontier) -> (Lagging, Lagging, i64) {
         let (frontier, reached) = next.finish(1, 0);
         let regions = frontier.lower.iter().map(|lower| (lower.region_id, lower.revision));
-        let subscriptions = frontier.catching_up.iter().map(|late| (late.id, late.revision));
-        (regions.collect(), subscriptions.collect(), reached)
+        let follows = frontier.catching_up.iter().map(|late| (late.id, late.revision));
+        (regions.collect(), follows.collect(), reached)
     }
 
     #[test]
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn decided_lock_delays_only_subscriptions_needing_its_revision() {
+    fn decided_lock_delays_only_follows_needing_its_revision() {
         let mut followed = IntervalTree::default();
         followed.insert(range("a", "z"), vec![50, 51]);
         for (is_decided, lagging) in [(true, vec![(50, 50)]), (false, vec![(50, 50), (51, 50)])] {

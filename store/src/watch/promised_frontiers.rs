@@ -104,7 +104,7 @@ impl<R: Copy + Eq + std::hash::Hash> PromisedFrontiers<R> {
 
     /// A flush over all feeds has ended. Forgets the dirty regions that it did not reach: nobody follows them, and a new follow marks
     /// its region dirty.
-    pub fn forget_unsubscribed(&mut self) {
+    pub fn forget_unfollowed(&mut self) {
         let turn = self.turn;
         self.dirty.retain(|_, dirty| dirty.since + 1 >= turn);
     }
@@ -152,11 +152,11 @@ mod tests {
     fn a_region_that_nobody_follows_is_let_go_and_promised_nothing() {
         let mut promises = PromisedFrontiers::<u8>::default();
         promises.begin(10, false, &[7], true);
-        promises.forget_unsubscribed();
+        promises.forget_unfollowed();
         assert!(promises.is_dirty(7));
         for _ in 0..2 {
             promises.begin(11, false, &[], true);
-            promises.forget_unsubscribed();
+            promises.forget_unfollowed();
         }
         assert!(promises.is_unknown(7));
         assert_eq!(promises.promised_to_dirty(7).revision, 0);

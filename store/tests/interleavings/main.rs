@@ -9,6 +9,7 @@ mod catch_up_handover;
 #[allow(dead_code, reason = "the store's own module, of which one part is run here")]
 #[path = "../../src/region/dirty_regions.rs"]
 mod dirty_regions;
+mod follows;
 mod frontiers;
 #[allow(dead_code, reason = "the store's own module, of which one part is run here")]
 #[path = "../../src/watch/pending_frontiers.rs"]
@@ -16,7 +17,6 @@ mod pending_frontiers;
 #[allow(dead_code, reason = "the store's own module, of which one part is run here")]
 #[path = "../../src/watch/promised_frontiers.rs"]
 mod promised_frontiers;
-mod subscriptions;
 #[allow(dead_code, unused_imports, reason = "for all that are tested like this")]
 #[path = "../../host/tests/interleavings/sync.rs"]
 mod sync;

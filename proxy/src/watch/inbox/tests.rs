@@ -71,7 +71,7 @@ async fn backlog_of_many_stores_does_not_starve_a_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn upstream_waits_while_its_own_queue_is_full() {
+async fn feed_waits_while_its_own_queue_is_full() {
     let inbox = FeedInbox::default();
     let mut full = Box::pin(inbox.push(StoreId(1), feed(0..300)));
     assert_eq!((&mut full).now_or_never(), None);

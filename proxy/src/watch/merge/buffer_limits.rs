@@ -11,7 +11,7 @@
 //! What all groups store for members that are behind is limited as well.
 
 use super::range_pieces::{PieceLocation, WatchedPiece};
-use super::watcher_group::{GroupSubscriber, WatcherGroup};
+use super::watch_group::{GroupMember, WatchGroup};
 use super::{EventMerger, MergerEffect, MergerLimits, leave};
 use crate::watch::WatchShortage;
 
@@ -37,7 +37,7 @@ impl EventMerger {
     /// Pauses pieces that have reached their cut, and resumes paused ones when the others have caught up.
     pub(super) fn go_on(&mut self, name: u64) {
         let Some(group) = self.groups.get(&name) else { return };
-        let is_there = |piece: &WatchedPiece| piece.cut < i64::MAX && piece.reached(&self.streams) >= piece.cut;
+        let is_there = |piece: &WatchedPiece| piece.cut < i64::MAX && piece.reached(&self.feeds) >= piece.cut;
         let pieces = group.tiling.pieces().iter().enumerate();
         let there: Vec<(usize, i64)> =
             pieces.filter(|(_, piece)| is_there(piece)).map(|(index, piece)| (index, piece.cut)).collect();
@@ -49,7 +49,7 @@ impl EventMerger {
     pub(super) fn pause(&mut self, name: u64, index: usize, cut: i64) {
         let Some(group) = self.groups.get(&name) else { return };
         let piece = &group.tiling.pieces()[index];
-        if let Some(store) = piece.place.store() {
+        if let Some(store) = piece.location.store() {
             self.effects.push(MergerEffect::Unfollow { store, id: piece.id });
         }
         self.set_paused(name, index, cut, cut);
@@ -59,14 +59,14 @@ impl EventMerger {
     pub(super) fn set_paused(&mut self, name: u64, index: usize, frontier: i64, resume_at: i64) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let piece = &group.tiling.pieces()[index];
-        leave(&mut self.streams, piece.place);
+        leave(&mut self.feeds, piece.location);
         let (old, id) = (piece.id, self.next_id);
         self.next_id += 1;
         let start = piece.range.start.clone();
         self.pieces.remove(&old);
         self.pieces.insert(id, (name, start));
         group.tiling.change(index, |piece| {
-            (piece.id, piece.frontier, piece.place, piece.cut) =
+            (piece.id, piece.frontier, piece.location, piece.cut) =
                 (id, frontier, PieceLocation::Paused { resume_at }, i64::MAX);
         });
         group.paused = true;
@@ -76,11 +76,11 @@ impl EventMerger {
     /// Frees space if too much is waiting: in the group `name`, or in the largest groups.
     pub(super) fn shed(&mut self, name: u64) {
         let Some(group) = self.groups.get(&name) else { return };
-        let is_over = |group: &WatcherGroup, limits: &MergerLimits| {
+        let is_over = |group: &WatchGroup, limits: &MergerLimits| {
             group.waiting_events > limits.group_events || group.waiting_bytes > limits.group_bytes
         };
         if is_over(group, &self.limits) && group.waiting_events >= group.recheck_at {
-            self.hand_over_at_once(name);
+            self.deliver_unpaced(name);
             if self.groups.get(&name).is_some_and(|group| is_over(group, &self.limits)) {
                 self.drop_half(name);
             }
@@ -93,7 +93,7 @@ impl EventMerger {
             if self.totals.waiting_bytes <= self.limits.total_bytes / 4 * 3 {
                 break;
             }
-            self.hand_over_at_once(name);
+            self.deliver_unpaced(name);
             self.drop_half(name);
         }
         let is_still_over = self.totals.waiting_bytes > self.limits.total_bytes;
@@ -107,21 +107,21 @@ impl EventMerger {
         if self.totals.waiting_bytes <= most {
             return;
         }
-        let size = |group: &WatcherGroup| group.waiting_bytes;
+        let size = |group: &WatchGroup| group.waiting_bytes;
         let mut goes_on = None;
         for name in self.largest(size) {
-            self.hand_over_at_once(name);
+            self.deliver_unpaced(name);
             self.drop_half(name);
             if self.totals.waiting_bytes <= most / 4 * 3 {
                 break;
             }
             if self.groups.get(&name).is_some_and(|group| group.is_blocked(&self.limits)) {
                 // It would keep its memory for as long as its clients do not read.
-                self.park_members(name, WatcherGroup::take_behind);
+                self.park_members(name, WatchGroup::take_behind);
                 continue;
             }
             let too_large =
-                self.groups.get(&name).filter(|group| size(group) > most).and_then(WatcherGroup::first_waiting);
+                self.groups.get(&name).filter(|group| size(group) > most).and_then(WatchGroup::first_waiting);
             if too_large.is_some() || *goes_on.get_or_insert(name) != name {
                 self.give_up_group(name, too_large.map_or(WatchShortage::Events, WatchShortage::Revision));
             }
@@ -131,7 +131,7 @@ impl EventMerger {
     pub(super) fn give_up_group(&mut self, name: u64, shortage: WatchShortage) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let (range, prev_kv, delivered) = (group.range.clone(), group.prev_kv, group.frontier);
-        let leaves = |member: &mut GroupSubscriber| member.receiver.lacks_memory(member.id, shortage);
+        let leaves = |member: &mut GroupMember| member.receiver.lacks_memory(member.id, shortage);
         for mut member in group.members.extract_if(.., leaves).collect::<Vec<_>>() {
             if !member.behind {
                 member.next = member.next.max(delivered + 1);
@@ -139,7 +139,7 @@ impl EventMerger {
             let waits = self.take_waits(name, member.id);
             self.park(range.clone(), prev_kv, member, waits, None);
         }
-        self.account(name, WatcherGroup::trim_backlog);
+        self.account(name, WatchGroup::trim_backlog);
         self.remove_if_empty(name);
     }
 
@@ -148,17 +148,17 @@ impl EventMerger {
         if self.totals.backlogs_bytes <= self.limits.backlogs_bytes {
             return;
         }
-        for name in self.largest(WatcherGroup::backlog_bytes) {
-            self.account(name, WatcherGroup::trim_backlog);
+        for name in self.largest(WatchGroup::backlog_bytes) {
+            self.account(name, WatchGroup::trim_backlog);
             if self.totals.backlogs_bytes <= self.limits.backlogs_bytes / 4 * 3 {
                 break;
             }
-            self.park_members(name, WatcherGroup::take_behind);
+            self.park_members(name, WatchGroup::take_behind);
         }
     }
 
     /// The groups that have anything of this `size`, the largest first.
-    fn largest(&self, size: impl Fn(&WatcherGroup) -> usize) -> Vec<u64> {
+    fn largest(&self, size: impl Fn(&WatchGroup) -> usize) -> Vec<u64> {
         let sizes = self.groups.iter().map(|(name, group)| (size(group), *name));
         let mut largest: Vec<(usize, u64)> = sizes.filter(|(size, _)| *size > 0).collect();
         largest.sort_unstable_by(|a, b| b.cmp(a));
@@ -167,10 +167,10 @@ impl EventMerger {
 
     /// Drops the later half of the waiting events of a group. They will be received again.
     fn drop_half(&mut self, name: u64) {
-        let (streams, limits) = (&self.streams, &self.limits);
+        let (feeds, limits) = (&self.feeds, &self.limits);
         let Some(group) = self.groups.get_mut(&name) else { return };
         let (events, bytes) = (group.waiting_events, group.waiting_bytes);
-        let Some((cut, ahead)) = group.shed(streams, limits) else {
+        let Some((cut, ahead)) = group.shed(feeds, limits) else {
             group.recheck_at = events + events / 4 + 1;
             return;
         };

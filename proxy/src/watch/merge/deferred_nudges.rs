@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use braid_proto::id::StoreId;
 
-use super::store_stream::StoreStreamState;
+use super::feed_state::FeedState;
 use super::{EventMerger, MergerEffect};
 
 /// How long an event waits, for each store of its group. It limits a busy group to 2,000 nudges a second.
@@ -45,11 +45,11 @@ impl EventMerger {
             let Some(group) = self.groups.get(&name) else { continue };
             let Some(newest) = group.last_waiting() else { continue };
             for store in group.tiling.stores() {
-                let stream = self.streams.entry(store).or_default();
-                if stream.lacks(overdue)
-                    && let Some(revision) = stream.want(newest)
+                let feed = self.feeds.entry(store).or_default();
+                if feed.lacks(overdue)
+                    && let Some(revision) = feed.want(newest)
                 {
-                    self.effects.push(MergerEffect::RequestFrontier { store, revision });
+                    self.effects.push(MergerEffect::Nudge { store, revision });
                 }
             }
         }
@@ -70,9 +70,9 @@ impl EventMerger {
         let is_lone = self.now >= group.event_rate.overlaps_until;
         let is_prompt = is_lone && group.event_rate.lone_events < LONE_EVENTS_MAX;
         group.event_rate.lone_events = if is_busy && is_prompt { group.event_rate.lone_events + 1 } else { 0 };
-        let is_deferred = is_busy && !is_prompt && group.tiling.pieces()[index].is_settled(&self.streams);
+        let is_deferred = is_busy && !is_prompt && group.tiling.pieces()[index].is_settled(&self.feeds);
         if !is_deferred {
-            return self.request_frontiers(name, revision, Some(store), StoreStreamState::want);
+            return self.nudge_stores(name, revision, Some(store), FeedState::want);
         }
         let due = Duration::from_millis((self.now + delay).as_millis() as u64);
         let overdue = self.deferred_nudges.entry((due, name)).or_default();

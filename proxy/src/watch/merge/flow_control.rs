@@ -12,7 +12,7 @@
 use braid_proto::id::StoreId;
 
 use super::range_pieces::{PieceLocation, WatchedPiece};
-use super::watcher_group::WatcherGroup;
+use super::watch_group::WatchGroup;
 use super::{EventMerger, RelocateReason};
 
 /// However many groups catch up, each has this window.
@@ -25,7 +25,7 @@ impl EventMerger {
     pub fn left_at_limit(&mut self, store: StoreId, id: u64, next_revision: i64) {
         let Some((name, index)) = self.find(id) else { return };
         let piece = &self.groups[&name].tiling.pieces()[index];
-        if piece.place.store() != Some(store) {
+        if piece.location.store() != Some(store) {
             return;
         }
         let reached = (next_revision - 1).min(piece.cut);
@@ -40,23 +40,24 @@ impl EventMerger {
         let window = self.window();
         let Some(group) = self.groups.get_mut(&name) else { return };
         let (delivered, has_room) = (group.frontier, group.buffered() < window);
-        let is_due = |piece: &WatchedPiece| match piece.place {
+        let is_due = |piece: &WatchedPiece| match piece.location {
             PieceLocation::Paused { resume_at } => piece.frontier <= delivered || has_room && resume_at <= delivered,
             _ => false,
         };
-        let waits = |piece: &WatchedPiece| piece.cut < i64::MAX || piece.place.is_paused() && !is_due(piece);
+        let waits = |piece: &WatchedPiece| piece.cut < i64::MAX || piece.location.is_paused() && !is_due(piece);
         group.paused = group.tiling.pieces().iter().any(waits);
         let pieces = group.tiling.pieces().iter().enumerate();
         let due: Vec<usize> = pieces.filter(|(_, piece)| is_due(piece)).map(|(index, _)| index).collect();
-        due.into_iter().for_each(|index| self.place_again(name, index, RelocateReason::None));
+        due.into_iter().for_each(|index| self.relocate(name, index, RelocateReason::None));
     }
 
     /// The limit for each of the `tiles` follows that replace the piece at `index`.
-    pub(super) fn page_bytes(&self, group: &WatcherGroup, index: usize, tiles: usize) -> usize {
+    pub(super) fn page_bytes(&self, group: &WatchGroup, index: usize, tiles: usize) -> usize {
         let (window, pieces) = (self.window(), group.tiling.pieces());
         let mut bytes = window / 4 / (pieces.len() - 1 + tiles);
         if pieces[index].is_resumed {
-            let fetching = pieces.iter().filter(|piece| piece.place.store().is_some() && !piece.is_live(&self.streams));
+            let fetching =
+                pieces.iter().filter(|piece| piece.location.store().is_some() && !piece.is_live(&self.feeds));
             let used = group.buffered() + fetching.map(|piece| piece.page_bytes).sum::<usize>();
             bytes = bytes.max((window / 2).saturating_sub(used) / 4 / tiles);
         }
@@ -64,12 +65,12 @@ impl EventMerger {
     }
 
     /// Whether a piece should pause instead of adding the new events of `revision` to a group that is far behind.
-    pub(super) fn outruns(&self, group: &WatcherGroup, piece: &WatchedPiece, revision: i64) -> bool {
+    pub(super) fn outruns(&self, group: &WatchGroup, piece: &WatchedPiece, revision: i64) -> bool {
         group.private
             && group.buffered() > self.window() / 2
             && !group.is_waiting(revision)
-            && piece.is_live(&self.streams)
-            && piece.reached(&self.streams) > group.frontier
+            && piece.is_live(&self.feeds)
+            && piece.reached(&self.feeds) > group.frontier
     }
 
     /// Makes a group private if none of its members keeps up, so that it can wait for them without delaying new watches.
@@ -94,7 +95,7 @@ impl EventMerger {
     }
 }
 
-impl WatcherGroup {
+impl WatchGroup {
     fn buffered(&self) -> usize {
         self.waiting_bytes.max(self.waiting_events * EVENT_BYTES_MIN)
     }

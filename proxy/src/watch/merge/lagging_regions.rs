@@ -12,7 +12,7 @@ use braid_proto::id::RegionId;
 use rustc_hash::FxHashMap;
 
 use super::EventMerger;
-use super::watcher_group::GroupSubscriber;
+use super::watch_group::GroupMember;
 use crate::watch::{WatchDelay, WatchDelayReason};
 
 /// Lagging regions, as of the last check.
@@ -52,22 +52,22 @@ impl EventMerger {
             }
         }
         let (mut late_groups, mut late_private) = (Vec::new(), BTreeMap::<u64, i64>::new());
-        for stream in self.streams.values() {
-            stream.lower.iter().for_each(|(region, reached)| note(*region, *reached, WatchDelayReason::Unfinished));
-            for (follow, reached) in &stream.late {
+        for feed in self.feeds.values() {
+            feed.lower.iter().for_each(|(region, reached)| note(*region, *reached, WatchDelayReason::Unfinished));
+            for (follow, reached) in &feed.late {
                 let Some((name, index)) = self.find(*follow) else { continue };
                 let group = &self.groups[&name];
                 // If one watch is catching up in a region, other watches are not affected.
                 if group.private {
                     let lowest = late_private.entry(name).or_insert(*reached);
                     *lowest = (*reached).min(*lowest);
-                } else if let Some(region) = group.tiling.pieces()[index].place.region() {
+                } else if let Some(region) = group.tiling.pieces()[index].location.region() {
                     note(region, *reached, WatchDelayReason::Unfinished);
                     late_groups.push((name, region, *reached));
                 }
             }
-            if stream.is_frontier_pending() {
-                note(RegionId::INVALID, stream.frontier, WatchDelayReason::Unfinished);
+            if feed.is_frontier_pending() {
+                note(RegionId::INVALID, feed.frontier, WatchDelayReason::Unfinished);
             }
         }
         behind.retain(|_, (reached, _)| *reached < heard);
@@ -90,8 +90,8 @@ impl EventMerger {
     fn split_off_later_members(&mut self, name: u64, reached: i64, heard: i64) {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let starts = reached.max(group.frontier).saturating_add(2)..=heard + 1;
-        let is_later = |member: &mut GroupSubscriber| !member.behind && starts.contains(&member.start);
-        let later: Vec<GroupSubscriber> = group.members.extract_if(.., is_later).collect();
+        let is_later = |member: &mut GroupMember| !member.behind && starts.contains(&member.start);
+        let later: Vec<GroupMember> = group.members.extract_if(.., is_later).collect();
         let Some(after) = later.iter().map(|member| member.next - 1).min() else { return };
         let key = (group.range.clone(), group.prev_kv);
         // Members that still have history to read must not form the shared group, in which new subscriptions would wait for them.

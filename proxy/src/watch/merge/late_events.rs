@@ -9,7 +9,7 @@
 //! - Others cannot get it in order. Their watch ends as if history had been compacted, so that the client reads everything again. It is
 //!   never silently incomplete.
 
-use super::watcher_group::GroupSubscriber;
+use super::watch_group::GroupMember;
 use super::{EventMerger, SubscriptionLocation};
 
 /// How many revisions before a late event there may be others on their way. A client that continues from the reported start of history gets
@@ -24,8 +24,8 @@ impl EventMerger {
         let (range, prev_kv) = (group.range.clone(), group.prev_kv);
         // Members that are behind get it from a store when they have room, because the backlog does not have it.
         let gone = group.members.extract_if(.., |member| member.go_back(revision) || member.behind);
-        let gone: Vec<GroupSubscriber> = gone.collect();
-        self.account(name, super::WatcherGroup::trim_backlog);
+        let gone: Vec<GroupMember> = gone.collect();
+        self.account(name, super::WatchGroup::trim_backlog);
         for member in gone {
             let waits = self.take_waits(name, member.id);
             let begin = member.is_past(revision).then(|| member.first_doubt(revision));
@@ -51,7 +51,7 @@ impl EventMerger {
     /// Delivers waiting events at or below a group's frontier, which are late. Returns false if there are none.
     pub(super) fn deliver_late(&mut self, name: u64) -> bool {
         let is_late =
-            |group: &super::WatcherGroup| group.first_waiting().is_some_and(|revision| revision <= group.frontier);
+            |group: &super::WatchGroup| group.first_waiting().is_some_and(|revision| revision <= group.frontier);
         if !self.groups.get(&name).is_some_and(is_late) {
             return false;
         }
@@ -62,18 +62,18 @@ impl EventMerger {
     }
 }
 
-impl GroupSubscriber {
-    /// Whether the subscriber wants an event of `revision`, but can no longer get that event in order.
+impl GroupMember {
+    /// Whether the member wants an event of `revision`, but can no longer get that event in order.
     fn is_past(&self, revision: i64) -> bool {
         self.start <= revision && self.counted_on >= revision
     }
 
-    /// The first revision at which the subscriber may miss something after a late event of `revision`.
+    /// The first revision at which the member may miss something after a late event of `revision`.
     fn first_doubt(&self, revision: i64) -> i64 {
         self.start.max(revision - UNDER_WAY)
     }
 
-    /// Moves the subscriber back so that it gets an event of `revision`. Returns true if that is not possible.
+    /// Moves the member back so that it gets an event of `revision`. Returns true if that is not possible.
     fn go_back(&mut self, revision: i64) -> bool {
         if self.is_past(revision) {
             return true;

@@ -51,8 +51,8 @@ impl LeaderSearches {
         self.0.remove(&region);
     }
 
-    pub fn on_left(&mut self, region: RegionId, trouble: &RelocateReason) {
-        let evidence = match trouble {
+    pub fn on_left(&mut self, region: RegionId, reason: &RelocateReason) {
+        let evidence = match reason {
             RelocateReason::None => return,
             RelocateReason::Lost(_) => LeaderEvidence::Missing,
             RelocateReason::Rejected(_, refusal) => match &refusal.reason {
@@ -120,7 +120,7 @@ impl EventMerger {
 }
 
 impl RelocateReason {
-    /// What the trouble implies for the region's leader; `None` if nothing.
+    /// What the reason implies for the region's leader; `None` if nothing.
     pub(super) fn why(&self) -> Option<WatchDelayReason> {
         match self {
             RelocateReason::None => None,

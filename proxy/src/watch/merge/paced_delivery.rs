@@ -8,12 +8,12 @@
 use std::time::Duration;
 
 use super::EventMerger;
-use super::watcher_group::WatcherGroup;
+use super::watch_group::WatchGroup;
 
 /// A group that could not deliver anything for this long delivers gradually. A planned change of leader takes less.
 const HELD: Duration = Duration::from_millis(250);
 /// Duration of the gradual delivery.
-const HANDOVER: Duration = Duration::from_millis(100);
+const PACING_TIME: Duration = Duration::from_millis(100);
 
 /// A gradual delivery in progress.
 #[derive(Clone, Copy, Debug)]
@@ -25,21 +25,21 @@ pub struct PacedDelivery {
 }
 
 impl EventMerger {
-    /// Whether [`EventMerger::hand_over`] has anything to do.
-    pub fn hands_over(&self) -> bool {
-        !self.handovers.is_empty()
+    /// Whether [`EventMerger::deliver_paced`] has anything to do.
+    pub fn is_pacing(&self) -> bool {
+        !self.paced_groups.is_empty()
     }
 
     /// Delivers the next part.
-    pub fn hand_over(&mut self) {
-        let names: Vec<u64> = self.handovers.iter().copied().collect();
+    pub fn deliver_paced(&mut self) {
+        let names: Vec<u64> = self.paced_groups.iter().copied().collect();
         names.into_iter().for_each(|name| self.advance(name));
     }
 
     /// Delivers everything at once.
-    pub(super) fn hand_over_at_once(&mut self, name: u64) {
+    pub(super) fn deliver_unpaced(&mut self, name: u64) {
         if let Some(group) = self.groups.get_mut(&name) {
-            (group.idle_since, group.handover) = (self.now, None);
+            (group.idle_since, group.pacing) = (self.now, None);
             self.advance(name);
         }
     }
@@ -48,33 +48,33 @@ impl EventMerger {
     pub(super) fn pace(&mut self, name: u64, reached: i64) -> i64 {
         let Some(group) = self.groups.get_mut(&name) else { return reached };
         let through = group.pace(self.now, reached, self.limits.at_once);
-        if group.handover.is_some() {
-            self.handovers.insert(name);
-        } else if !self.handovers.is_empty() {
-            self.handovers.remove(&name);
+        if group.pacing.is_some() {
+            self.paced_groups.insert(name);
+        } else if !self.paced_groups.is_empty() {
+            self.paced_groups.remove(&name);
         }
         through
     }
 }
 
-impl WatcherGroup {
+impl WatchGroup {
     fn pace(&mut self, now: Duration, reached: i64, at_once: usize) -> i64 {
         if self.first_waiting().is_none_or(|first| first > reached) {
-            self.handover = None;
+            self.pacing = None;
             return reached;
         }
         let idle = now.saturating_sub(std::mem::replace(&mut self.idle_since, now));
-        let handover = match self.handover {
-            Some(handover) => handover,
+        let pacing = match self.pacing {
+            Some(pacing) => pacing,
             None if self.private || idle < HELD || self.waiting_events <= at_once => return reached,
-            None => PacedDelivery { last: now, until: now + HANDOVER },
+            None => PacedDelivery { last: now, until: now + PACING_TIME },
         };
-        let left = handover.until.saturating_sub(handover.last);
-        if now >= handover.until || left.is_zero() {
-            self.handover = None;
+        let left = pacing.until.saturating_sub(pacing.last);
+        if now >= pacing.until || left.is_zero() {
+            self.pacing = None;
             return reached;
         }
-        let share = now.saturating_sub(handover.last).as_secs_f64() / left.as_secs_f64();
+        let share = now.saturating_sub(pacing.last).as_secs_f64() / left.as_secs_f64();
         #[allow(
             clippy::cast_precision_loss,
             clippy::cast_sign_loss,
@@ -82,8 +82,8 @@ impl WatcherGroup {
             reason = "a part"
         )]
         let events = (self.waiting_events as f64 * share) as usize;
-        let last = if events > 0 { now } else { handover.last };
-        self.handover = Some(PacedDelivery { last, ..handover });
+        let last = if events > 0 { now } else { pacing.last };
+        self.pacing = Some(PacedDelivery { last, ..pacing });
         self.waits_until(events).min(reached)
     }
 }

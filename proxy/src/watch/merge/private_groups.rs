@@ -13,7 +13,7 @@ use std::collections::{HashMap, VecDeque};
 use braid_proto::key::KeyRange;
 
 use super::EventMerger;
-use super::watcher_group::{GroupSubscriber, WatcherGroup};
+use super::watch_group::{GroupMember, WatchGroup};
 
 /// How many of the private groups of one range can be joined. It bounds the search.
 const JOINABLE_MAX: usize = 32;
@@ -43,14 +43,9 @@ impl JoinableGroups {
 
 impl EventMerger {
     /// The private group in which `member` catches up to `newest`: the nearest one that it can join, or a new one.
-    pub(super) fn find_or_create_private(
-        &mut self,
-        key: (KeyRange, bool),
-        member: &GroupSubscriber,
-        newest: i64,
-    ) -> u64 {
+    pub(super) fn find_or_create_private(&mut self, key: (KeyRange, bool), member: &GroupMember, newest: i64) -> u64 {
         let after = member.next - 1;
-        let can_join = |group: &WatcherGroup| {
+        let can_join = |group: &WatchGroup| {
             let detour = after - group.frontier;
             // See `EventMerger::shared` for `counted_on`.
             (0..=newest - after).contains(&detour) && member.counted_on <= group.frontier && !group.all_behind()

@@ -20,6 +20,6 @@ impl EventMerger {
     fn outer_regions(&self, id: SubscriptionId) -> Option<(RegionId, RegionId)> {
         let SubscriptionLocation::Group(name) = self.homes.get(&id)? else { return None };
         let pieces = self.groups.get(name)?.tiling.pieces();
-        Some((pieces.first()?.place.region()?, pieces.last()?.place.region()?))
+        Some((pieces.first()?.location.region()?, pieces.last()?.location.region()?))
     }
 }

@@ -7,10 +7,10 @@ use braid_proto::key::KeyRange;
 use braid_world::sabotage;
 use rustc_hash::FxHashMap;
 
-use super::store_stream::StoreStreamState;
+use super::feed_state::FeedState;
 use crate::watch::WatchDelayReason;
 
-/// Groups with more pieces than this keep a summary of their places.
+/// Groups with more pieces than this keep a summary of their locations.
 const SUMMARY_FROM: usize = 16;
 
 /// A part of a group's range in one region.
@@ -25,7 +25,7 @@ pub struct WatchedPiece {
     /// How many attempts to follow the piece have failed in a row.
     pub attempt: u32,
     /// Where the piece is followed.
-    pub place: PieceLocation,
+    pub location: PieceLocation,
     /// How long no store has been reporting on the piece.
     pub silence: UnresponsivePiece,
     /// Inclusive. Set if too many events were waiting: events above it are dropped, and received again when the group has reached it.
@@ -101,26 +101,24 @@ impl PieceLocation {
 
 impl WatchedPiece {
     /// Whether the last frontier of the piece's store applies to the piece.
-    pub fn is_settled(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> bool {
-        match self.place {
-            PieceLocation::Joined { store, since, .. } => {
-                streams.get(&store).is_some_and(|stream| stream.count > since)
-            }
+    pub fn is_settled(&self, feeds: &FxHashMap<StoreId, FeedState>) -> bool {
+        match self.location {
+            PieceLocation::Joined { store, since, .. } => feeds.get(&store).is_some_and(|feed| feed.count > since),
             _ => false,
         }
     }
 
     /// Whether the piece's store has reported that the follow is no longer catching up.
-    pub fn is_live(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> bool {
-        let PieceLocation::Joined { store, since, .. } = self.place else { return false };
-        streams.get(&store).is_some_and(|stream| stream.count > since && !stream.late.contains_key(&self.id))
+    pub fn is_live(&self, feeds: &FxHashMap<StoreId, FeedState>) -> bool {
+        let PieceLocation::Joined { store, since, .. } = self.location else { return false };
+        feeds.get(&store).is_some_and(|feed| feed.count > since && !feed.late.contains_key(&self.id))
     }
 
     /// The piece's frontier. Its store's frontier counts as far as no events of the piece were dropped.
-    pub fn reached(&self, streams: &FxHashMap<StoreId, StoreStreamState>) -> i64 {
-        let reached = match self.place {
-            PieceLocation::Joined { store, region, since } => match streams.get(&store) {
-                Some(stream) if stream.count > since => self.frontier.max(stream.frontier_of(region, self.id)),
+    pub fn reached(&self, feeds: &FxHashMap<StoreId, FeedState>) -> i64 {
+        let reached = match self.location {
+            PieceLocation::Joined { store, region, since } => match feeds.get(&store) {
+                Some(feed) if feed.count > since => self.frontier.max(feed.frontier_of(region, self.id)),
                 _ => self.frontier,
             },
             _ => self.frontier,
@@ -129,7 +127,7 @@ impl WatchedPiece {
     }
 }
 
-/// The places of the pieces of a large group, once all are settled.
+/// The locations of the pieces of a large group, once all are settled.
 struct PieceSummary {
     /// Region and index, sorted.
     regions: Vec<(RegionId, usize)>,
@@ -150,12 +148,21 @@ pub struct RangePieces {
 }
 
 impl RangePieces {
-    /// A single piece for events above `frontier`, which has no place yet.
+    /// A single piece for events above `frontier`, which has no location yet.
     pub fn new(range: KeyRange, frontier: i64, piece: u64) -> Self {
         let silence = UnresponsivePiece { checks: 0, region: RegionId::INVALID, why: WatchDelayReason::Sought };
-        let (attempt, place, cut) = (0, PieceLocation::Nowhere, i64::MAX);
-        let whole =
-            WatchedPiece { id: piece, range, frontier, attempt, place, silence, cut, page_bytes: 0, is_resumed: false };
+        let (attempt, location, cut) = (0, PieceLocation::Nowhere, i64::MAX);
+        let whole = WatchedPiece {
+            id: piece,
+            range,
+            frontier,
+            attempt,
+            location,
+            silence,
+            cut,
+            page_bytes: 0,
+            is_resumed: false,
+        };
         Self { pieces: vec![whole], unresponsive: 1, stores: Vec::new(), summary: None, holder: 0 }
     }
 
@@ -169,11 +176,11 @@ impl RangePieces {
         (self.pieces[index].id == id).then_some(index)
     }
 
-    /// Changes a piece, including its place, but not its range.
+    /// Changes a piece, including its location, but not its range.
     pub fn change(&mut self, index: usize, change: impl FnOnce(&mut WatchedPiece)) {
-        let (before, was_silent) = (self.pieces[index].place.store(), self.pieces[index].place.is_unresponsive());
+        let (before, was_silent) = (self.pieces[index].location.store(), self.pieces[index].location.is_unresponsive());
         change(&mut self.pieces[index]);
-        let (after, is_silent) = (self.pieces[index].place.store(), self.pieces[index].place.is_unresponsive());
+        let (after, is_silent) = (self.pieces[index].location.store(), self.pieces[index].location.is_unresponsive());
         self.unresponsive = self.unresponsive + usize::from(is_silent) - usize::from(was_silent);
         self.summary = None;
         if before != after {
@@ -184,11 +191,11 @@ impl RangePieces {
 
     /// Replaces a piece by `tiles`, which cover the same keys.
     pub fn retile(&mut self, index: usize, tiles: Vec<WatchedPiece>) {
-        self.pieces[index].place.store().into_iter().for_each(|store| self.count_out(store));
-        self.unresponsive -= usize::from(self.pieces[index].place.is_unresponsive());
+        self.pieces[index].location.store().into_iter().for_each(|store| self.count_out(store));
+        self.unresponsive -= usize::from(self.pieces[index].location.is_unresponsive());
         for tile in &tiles {
-            self.unresponsive += usize::from(tile.place.is_unresponsive());
-            tile.place.store().into_iter().for_each(|store| self.count_in(store));
+            self.unresponsive += usize::from(tile.location.is_unresponsive());
+            tile.location.store().into_iter().for_each(|store| self.count_in(store));
         }
         self.summary = None;
         if let [_] = tiles[..] {
@@ -206,13 +213,13 @@ impl RangePieces {
     /// The pieces that no store is reporting on.
     pub fn unresponsive(&self) -> impl Iterator<Item = &WatchedPiece> {
         let any = if self.unresponsive > 0 { &self.pieces[..] } else { &[] };
-        any.iter().filter(|piece| piece.place.is_unresponsive())
+        any.iter().filter(|piece| piece.location.is_unresponsive())
     }
 
     /// Counts a check of the pieces that no store is reporting on.
     pub fn count_check(&mut self) {
         let any = if self.unresponsive > 0 { &mut self.pieces[..] } else { &mut [] };
-        any.iter_mut().filter(|piece| piece.place.is_unresponsive()).for_each(|piece| piece.silence.checks += 1);
+        any.iter_mut().filter(|piece| piece.location.is_unresponsive()).for_each(|piece| piece.silence.checks += 1);
     }
 
     pub fn stores(&self) -> impl Iterator<Item = StoreId> {
@@ -242,9 +249,9 @@ impl RangePieces {
     ///
     /// It starts with the piece that limited the frontier last time, and ends at the first one that does. So while many pieces join one
     /// after the other, most computations look at a single piece.
-    pub fn min_frontier(&mut self, streams: &FxHashMap<StoreId, StoreStreamState>, frontier: i64) -> i64 {
+    pub fn min_frontier(&mut self, feeds: &FxHashMap<StoreId, FeedState>, frontier: i64) -> i64 {
         if self.summary.is_some() {
-            return self.min_frontier_by_store(streams, frontier);
+            return self.min_frontier_by_store(feeds, frontier);
         }
         let (mut least, mut settled) = (i64::MAX, self.pieces.len() > SUMMARY_FROM);
         let from = self.holder.min(self.pieces.len());
@@ -252,18 +259,18 @@ impl RangePieces {
             let piece = &self.pieces[index];
             sabotage!(
                 F3,
-                if piece.place.is_unresponsive() {
+                if piece.location.is_unresponsive() {
                     settled = false;
                     continue;
                 }
             );
-            let reached = piece.reached(streams);
+            let reached = piece.reached(feeds);
             if reached <= frontier {
                 self.holder = index;
                 return reached;
             }
             least = least.min(reached);
-            settled &= piece.is_settled(streams) && piece.cut == i64::MAX;
+            settled &= piece.is_settled(feeds) && piece.cut == i64::MAX;
         }
         if settled {
             self.summarise();
@@ -273,24 +280,24 @@ impl RangePieces {
 
     /// The lowest frontier of all pieces, if every piece is settled, so that each has the frontier of its store. The cost depends on the
     /// number of stores and lagging regions, not of pieces.
-    fn min_frontier_by_store(&self, streams: &FxHashMap<StoreId, StoreStreamState>, frontier: i64) -> i64 {
+    fn min_frontier_by_store(&self, feeds: &FxHashMap<StoreId, FeedState>, frontier: i64) -> i64 {
         let Some(summary) = &self.summary else { return frontier };
         let mut least = i64::MAX;
         for (store, _) in &self.stores {
-            let Some(stream) = streams.get(store) else { return frontier };
-            least = least.min(stream.frontier);
+            let Some(feed) = feeds.get(store) else { return frontier };
+            least = least.min(feed.frontier);
             // On a saturated store, every region lags. Few of them are the lowest so far.
-            for (region, revision) in &stream.lower {
+            for (region, revision) in &feed.lower {
                 if *revision >= least {
                     continue;
                 }
                 let first = summary.regions.partition_point(|(known, _)| known < region);
                 let here = summary.regions[first..].iter().take_while(|(known, _)| known == region);
-                if here.into_iter().any(|(_, index)| self.pieces[*index].place.store() == Some(*store)) {
+                if here.into_iter().any(|(_, index)| self.pieces[*index].location.store() == Some(*store)) {
                     least = *revision;
                 }
             }
-            for (follow, revision) in &stream.late {
+            for (follow, revision) in &feed.late {
                 if summary.follows.binary_search(follow).is_ok() {
                     least = least.min(*revision);
                 }
@@ -303,7 +310,7 @@ impl RangePieces {
     }
 
     fn summarise(&mut self) {
-        let region = |piece: &WatchedPiece| match piece.place {
+        let region = |piece: &WatchedPiece| match piece.location {
             PieceLocation::Joined { region, .. } => Some(region),
             _ => None,
         };

@@ -116,7 +116,7 @@ impl Script {
     }
 
     /// The only piece that needs a place.
-    fn place(&mut self) -> (u64, KeyRange, RelocateReason) {
+    fn locate(&mut self) -> (u64, KeyRange, RelocateReason) {
         let mut places = self.places();
         assert_eq!(places.len(), 1, "{places:?}");
         places.remove(0)
@@ -124,9 +124,9 @@ impl Script {
 
     fn places(&mut self) -> Vec<(u64, KeyRange, RelocateReason)> {
         self.collect();
-        let places = self.effects.extract_if(.., |effect| matches!(effect, MergerEffect::Place { .. }));
+        let places = self.effects.extract_if(.., |effect| matches!(effect, MergerEffect::Locate { .. }));
         let place = |effect| match effect {
-            MergerEffect::Place { piece, range, trouble, .. } => (piece, range, trouble),
+            MergerEffect::Locate { piece, range, reason, .. } => (piece, range, reason),
             other => panic!("{other:?}"),
         };
         places.map(place).collect()
@@ -144,7 +144,7 @@ impl Script {
             epoch: RegionEpoch::default(),
             store: *store,
         };
-        self.merge.placed(piece, regions.iter().enumerate().map(tile).collect());
+        self.merge.located(piece, regions.iter().enumerate().map(tile).collect());
         self.follows()
     }
 
@@ -163,10 +163,10 @@ impl Script {
 
     fn nudges(&mut self) -> Vec<(StoreId, i64)> {
         self.collect();
-        let nudges = self.effects.extract_if(.., |effect| matches!(effect, MergerEffect::RequestFrontier { .. }));
+        let nudges = self.effects.extract_if(.., |effect| matches!(effect, MergerEffect::Nudge { .. }));
         nudges
             .map(|effect| match effect {
-                MergerEffect::RequestFrontier { store, revision } => (store, revision),
+                MergerEffect::Nudge { store, revision } => (store, revision),
                 other => panic!("{other:?}"),
             })
             .collect()
@@ -181,8 +181,8 @@ impl Script {
 fn two_regions(limits: MergerLimits) -> (Script, Arc<Client>, u64, u64) {
     let mut script = Script::new(limits);
     let client = script.subscribe(1, ("a", "z"), 101, usize::MAX);
-    let (piece, range, trouble) = script.place();
-    assert_eq!(trouble, RelocateReason::None);
+    let (piece, range, reason) = script.locate();
+    assert_eq!(reason, RelocateReason::None);
     let follows = script.put(piece, &range, &[(1, "a", S1), (2, "m", S2)]);
     assert_eq!(follows.iter().map(|follow| follow.after).collect::<Vec<_>>(), [100, 100]);
     let (one, two) = (follows[0].id, follows[1].id);
@@ -212,7 +212,7 @@ fn a_follow_that_catches_up_holds_back_only_itself() {
     let mut script = Script::new(MergerLimits::default());
     let mut join = |id: u64, range, start| {
         let client = script.subscribe(id, range, start, usize::MAX);
-        let (piece, range, _) = script.place();
+        let (piece, range, _) = script.locate();
         let follow = script.put(piece, &range, &[(1, "a", S1)])[0].id;
         script.merge.on_joined(S1, follow, start - 1);
         (client, follow)
@@ -244,7 +244,7 @@ fn a_revision_of_two_regions_is_one_delivery_in_order_of_sub() {
 fn h16_frontier_excludes_region_that_left() {
     let mut script = Script::new(MergerLimits::default());
     let client = script.subscribe(1, ("a", "z"), 101, usize::MAX);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let follows = script.put(piece, &range, &[(1, "a", S1), (2, "m", S1)]);
     let (a, b) = (follows[0].id, follows[1].id);
     script.merge.on_joined(S1, a, 100);
@@ -254,7 +254,7 @@ fn h16_frontier_excludes_region_that_left() {
     assert_eq!(script.frontier(1), 100);
     // S2 sent 120 before it was joined, so that does not apply to a.
     script.merge.store_frontier(S2, &frontier(120, &[]));
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let again = script.put(piece, &range, &[(1, "a", S2)]);
     assert_eq!(again[0].after, 100);
     script.merge.on_joined(S2, again[0].id, 100);
@@ -276,8 +276,8 @@ fn h17_unserved_range_keeps_its_frontier() {
         script.merge.store_frontier(S2, &frontier(revision, &[]));
     }
     assert_eq!(script.frontier(1), 104);
-    let (piece, range, trouble) = script.place();
-    assert_eq!(trouble, RelocateReason::Lost(S1));
+    let (piece, range, reason) = script.locate();
+    assert_eq!(reason, RelocateReason::Lost(S1));
     let again = script.put(piece, &range, &[(1, "a", S2)]);
     assert_eq!(again[0].after, 104);
     script.merge.on_joined(S2, again[0].id, 104);
@@ -292,7 +292,7 @@ fn h17_unserved_range_keeps_its_frontier() {
 fn h18_late_lower_revision_is_delivered_after_leader_change() {
     let mut script = Script::new(MergerLimits::default());
     let client = script.subscribe(1, ("a", "z"), 99, usize::MAX);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let id = script.put(piece, &range, &[(1, "a", S1)])[0].id;
     script.merge.on_joined(S1, id, 98);
     script.merge.on_events(S1, &region_events(&[id], 101, &[(0, "b")]));
@@ -300,7 +300,7 @@ fn h18_late_lower_revision_is_delivered_after_leader_change() {
     script.merge.store_frontier(S1, &frontier(105, &[(1, 98)]));
     assert!(client.lines().is_empty());
     script.merge.on_left(S1, id, RelocateReason::Lost(S1));
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let again = script.put(piece, &range, &[(1, "a", S2)]);
     assert_eq!(again[0].after, 98, "from the frontier, not from the last event");
     let id = again[0].id;
@@ -318,7 +318,7 @@ fn children_of_a_split_inherit_the_frontier() {
     script.merge.on_events(S1, &region_events(&[one], 103, &[(0, "b"), (1, "g")]));
     script.merge.store_frontier(S1, &frontier(103, &[]));
     script.merge.on_left(S1, one, RelocateReason::Lost(S1));
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let children = script.put(piece, &range, &[(1, "a", S1), (3, "f", S2)]);
     assert_eq!(children.iter().map(|child| child.after).collect::<Vec<_>>(), [103, 103]);
     script.merge.on_joined(S1, children[0].id, 103);
@@ -334,7 +334,7 @@ fn children_of_a_split_inherit_the_frontier() {
 fn lagging_region_delays_only_its_watchers() {
     let (mut script, both, one, two) = two_regions(MergerLimits::default());
     let left = script.subscribe(2, ("a", "m"), 101, usize::MAX);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let alone = script.put(piece, &range, &[(1, "a", S1)])[0].id;
     script.merge.on_joined(S1, alone, 100);
     script.merge.on_events(S1, &region_events(&[one, alone], 103, &[(0, "b")]));
@@ -371,7 +371,7 @@ fn a_watch_from_the_past_catches_up_alone_and_moves_over() {
     script.nudges();
     let past = script.subscribe(2, ("a", "z"), 50, usize::MAX);
     assert_eq!(script.merge.counts().groups, 2);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let follows = script.put(piece, &range, &[(1, "a", S1), (2, "m", S2)]);
     script.merge.on_joined(S1, follows[0].id, 49);
     script.merge.on_joined(S2, follows[1].id, 49);
@@ -423,7 +423,7 @@ fn a_receiver_too_far_behind_is_parked_and_catches_up_from_the_stores() {
     assert_eq!((script.frontier(2), script.merge.counts().groups), (100, 1));
     slow.give_room(99);
     script.merge.resume(SubscriptionId(2), 110);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     assert_eq!(script.put(piece, &range, &[(1, "a", S1)])[0].after, 100);
 }
 
@@ -433,7 +433,7 @@ fn where_too_much_is_stored_in_all_the_groups_that_store_most_drop_it() {
     let (mut script, quick, one, _) = two_regions(MergerLimits { backlogs_bytes: 300, ..MergerLimits::default() });
     let little = script.subscribe(2, ("a", "z"), 101, 0);
     let much = script.subscribe(3, ("a", "m"), 101, 0);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let follow = script.put(piece, &range, &[(1, "a", S1)])[0].id;
     script.merge.on_joined(S1, follow, 100);
     for revision in 101..=102 {
@@ -448,7 +448,7 @@ fn where_too_much_is_stored_in_all_the_groups_that_store_most_drop_it() {
     much.give_room(2);
     script.merge.resume(SubscriptionId(3), 102);
     assert!(much.lines().is_empty(), "nothing is stored for it any more");
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     assert_eq!(script.put(piece, &range, &[(1, "a", S1)])[0].after, 100);
 }
 
@@ -466,7 +466,7 @@ fn pieces_ahead_of_one_that_lags_drop_what_waits_and_are_told_again() {
     script.merge.on_events(S2, &region_events(&[two], 102, &[(1, "n")]));
     script.merge.store_frontier(S2, &frontier(102, &[]));
     assert_eq!(client.lines(), ["101 b", "102 b n"]);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let again = script.put(piece, &range, &[(1, "a", S1)])[0].clone();
     assert_eq!(again.after, 102);
     script.merge.on_joined(S1, again.id, 102);
@@ -500,7 +500,7 @@ fn a_piece_that_lags_holds_no_more_than_the_limit_and_is_told_the_rest_again() {
     let cut = 101 + first.len() as i64;
     script.collect();
     assert!(script.effects.contains(&MergerEffect::Unfollow { store: S2, id: two }));
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let again = script.put(piece, &range, &[(2, "m", S2)])[0].clone();
     assert_eq!(again.after, cut, "from the cut");
     script.merge.on_joined(S2, again.id, cut);
@@ -517,7 +517,7 @@ fn where_too_much_waits_in_all_the_groups_that_hold_most_drop_it() {
     let limits = MergerLimits { total_bytes: 10_000, ..MergerLimits::default() };
     let (mut script, large, _, two) = two_regions(limits);
     let small = script.subscribe(2, ("m", "n"), 101, usize::MAX);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let alone = script.put(piece, &range, &[(2, "m", S2)])[0].id;
     script.merge.on_joined(S2, alone, 100);
     script.merge.on_events(S2, &region_events(&[two, alone], 101, &[(0, "m")]));
@@ -572,7 +572,7 @@ fn compacted_history_ends_only_those_that_need_it() {
     let needs = script.subscribe(1, ("a", "z"), 50, usize::MAX);
     let does_not = script.subscribe(2, ("a", "z"), 70, usize::MAX);
     let full = script.subscribe(3, ("a", "z"), 69, 0);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let id = script.put(piece, &range, &[(1, "a", S1)])[0].id;
     script.merge.left_compacted(S1, id, 70);
     assert_eq!(needs.lines(), ["compacted 70"]);
@@ -581,7 +581,7 @@ fn compacted_history_ends_only_those_that_need_it() {
     full.give_room(1);
     script.merge.resume(SubscriptionId(3), 70);
     assert_eq!(full.lines(), ["compacted 70"]);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let again = script.put(piece, &range, &[(1, "a", S1)])[0].clone();
     assert_eq!(again.after, 69);
     script.merge.on_joined(S1, again.id, 69);
@@ -626,12 +626,12 @@ fn idle_groups_cost_no_frontier_anything() {
     for id in 0..1_000 {
         let key = format!("k{id:04}");
         script.subscribe(id, (&key, ""), 101, usize::MAX);
-        let (piece, range, _) = script.place();
+        let (piece, range, _) = script.locate();
         let follow = script.put(piece, &range, &[(1, "", S1)])[0].id;
         script.merge.on_joined(S1, follow, 100);
     }
     script.merge.store_frontier(S1, &frontier(200, &[]));
-    assert!(script.merge.streams[&S1].hot.is_empty());
+    assert!(script.merge.feeds[&S1].hot.is_empty());
     assert_eq!(script.frontier(500), 200, "but it counts for them when somebody asks");
 }
 
@@ -639,7 +639,7 @@ fn idle_groups_cost_no_frontier_anything() {
 fn many_regions_are_reckoned_by_store() {
     let mut script = Script::new(MergerLimits::default());
     let client = script.subscribe(1, ("k000", "k999"), 101, usize::MAX);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let starts: Vec<String> = (0..100).map(|region| format!("k{:03}", region * 9)).collect();
     let store = |region: usize| if region.is_multiple_of(2) { S1 } else { S2 };
     let regions: Vec<_> =

@@ -26,16 +26,15 @@ async fn leader() -> (TestStore, Arc<RegionPeer>) {
 }
 
 #[tokio::test]
-async fn a_new_leader_holds_requests_and_subscriptions_until_it_serves() {
+async fn a_new_leader_holds_requests_and_follows_until_it_serves() {
     let (store, peer) = leader().await;
     store.regions.publisher().attach_regions(&store.regions);
     let (following, term) = (store.regions.publisher().connect(), peer.handle().term());
     // raft leads and the pipeline does not, as before the first entry of a term is applied.
     peer.on_follower(term, None);
     let put = store.put(1, "k", 1);
-    let subscription =
-        |id| Order::Follow(Follow { id, region_id: 1, epoch: Some(EPOCH), after: 1, ..Follow::default() });
-    for order in [subscription(1), subscription(2), Order::Unfollow(Unfollow { id: 1 })] {
+    let follow = |id| Order::Follow(Follow { id, region_id: 1, epoch: Some(EPOCH), after: 1, ..Follow::default() });
+    for order in [follow(1), follow(2), Order::Unfollow(Unfollow { id: 1 })] {
         following.handle_request(WatchOrder { order: Some(order), ..WatchOrder::default() }).expect("a good order");
     }
     {

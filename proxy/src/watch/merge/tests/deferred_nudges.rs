@@ -36,7 +36,7 @@ impl Stores {
     fn new(count: u64) -> Self {
         let mut script = Script::new(MergerLimits::default());
         let client = script.subscribe(1, ("k", "l"), 101, usize::MAX);
-        let (piece, range, _) = script.place();
+        let (piece, range, _) = script.locate();
         let starts: Vec<String> = (0..count).map(|store| if store == 0 { "k".into() } else { key(store) }).collect();
         let regions: Vec<_> =
             (0..).zip(&starts).map(|(store, start)| (store + 1, &start[..], StoreId(store))).collect();

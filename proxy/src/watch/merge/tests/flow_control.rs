@@ -67,14 +67,14 @@ impl Store {
         self.live.insert(order.id, order.region_id);
     }
 
-    fn place(&mut self, piece: u64, range: &KeyRange) {
+    fn locate(&mut self, piece: u64, range: &KeyRange) {
         let tiles = (0..self.workload.regions).map(|region| PieceRoute {
             range: KeyRange::user(key(region).as_bytes(), key(region + 1).as_bytes()),
             region: RegionId(region),
             epoch: RegionEpoch::default(),
             store: S1,
         });
-        self.merge.placed(piece, tiles.filter(|tile| tile.range.overlaps(range)).collect());
+        self.merge.located(piece, tiles.filter(|tile| tile.range.overlaps(range)).collect());
     }
 
     /// Carries out orders until there are none. A store without follows sends no frontiers.
@@ -89,10 +89,10 @@ impl Store {
             }
             for effect in effects {
                 match effect {
-                    MergerEffect::Place { piece, range, .. } => self.place(piece, &range),
+                    MergerEffect::Locate { piece, range, .. } => self.locate(piece, &range),
                     MergerEffect::Follow { order, .. } => self.follow(&order),
                     MergerEffect::Unfollow { id, .. } => _ = self.live.remove(&id),
-                    MergerEffect::RequestFrontier { .. } => {}
+                    MergerEffect::Nudge { .. } => {}
                     other => panic!("{other:?}"),
                 }
             }
@@ -174,13 +174,13 @@ fn slow_watches_of_one_range_fetch_history_once() {
 fn blocked_group_does_not_delay_a_new_watch() {
     let mut script = Script::new(MergerLimits { backlog_events: 0, ..MergerLimits::default() });
     script.subscribe(1, ("a", "z"), 101, 0);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let id = script.put(piece, &range, &[(1, "a", S1)])[0].id;
     script.merge.on_joined(S1, id, 100);
     script.merge.on_events(S1, &region_events(&[id], 101, &[(0, "b")]));
     script.merge.store_frontier(S1, &frontier(101, &[]));
-    assert!(script.merge.streams[&S1].hot.is_empty(), "frontiers skip it");
+    assert!(script.merge.feeds[&S1].hot.is_empty(), "frontiers skip it");
     script.subscribe(2, ("a", "z"), 500, usize::MAX);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     assert_eq!(script.put(piece, &range, &[(1, "a", S1)])[0].after, 499);
 }

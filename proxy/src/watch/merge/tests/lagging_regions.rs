@@ -29,7 +29,7 @@ fn a_region_that_lags_is_named_with_its_reason_until_it_has_come_up() {
         Some((2, WatchDelayReason::NoLeader, 6)),
         "the same region since the same moment"
     );
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let again = script.put(piece, &range, &[(2, "m", S1)])[0].id;
     script.merge.on_joined(S1, again, 110);
     script.merge.store_frontier(S1, &frontier(130, &[]));
@@ -55,7 +55,7 @@ fn a_watch_that_starts_after_a_large_delete_leaves_the_group_that_waits_for_it()
     check_at(&mut script, 1, 110);
     assert!(script.places().is_empty(), "most locks end soon");
     check_at(&mut script, 2, 110);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let follow = script.put(piece, &range, &[(1, "a", S1)]).remove(0);
     assert_eq!(follow.after, 101);
     script.merge.on_joined(S1, follow.id, 101);

@@ -94,7 +94,7 @@ fn duplicate_events_are_dropped() {
     script.merge.store_frontier(S1, &frontier(103, &[]));
     script.merge.store_frontier(S2, &frontier(103, &[]));
     script.merge.on_left(S1, one, RelocateReason::Lost(S1));
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let again = script.put(piece, &range, &[(1, "a", S1)])[0].clone();
     script.merge.on_joined(S1, again.id, again.after);
     script.merge.on_events(S1, &region_events(&[again.id], 103, &[(0, "b")]));

@@ -9,10 +9,10 @@ fn refused(reason: Reason) -> RelocateReason {
 }
 
 /// Runs this many checks while the piece at S2 is rejected each time. Returns whether the watch then has no leader.
-fn after_checks(script: &mut Script, follow: &mut u64, checks: u32, trouble: &RelocateReason) -> bool {
+fn after_checks(script: &mut Script, follow: &mut u64, checks: u32, reason: &RelocateReason) -> bool {
     for _ in 0..checks {
-        script.merge.on_left(S2, *follow, trouble.clone());
-        let (piece, range, _) = script.place();
+        script.merge.on_left(S2, *follow, reason.clone());
+        let (piece, range, _) = script.locate();
         *follow = script.put(piece, &range, &[(2, "m", S2)])[0].id;
         script.merge.check(200);
     }
@@ -23,7 +23,7 @@ fn after_checks(script: &mut Script, follow: &mut u64, checks: u32, trouble: &Re
 fn a_region_without_a_leader_for_longer_than_an_election_leaves_only_its_own_watches_leaderless() {
     let (mut script, _both, _, mut two) = two_regions(MergerLimits::default());
     let _left = script.subscribe(7, ("a", "m"), 101, usize::MAX);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let follow = script.put(piece, &range, &[(1, "a", S1)])[0].id;
     script.merge.on_joined(S1, follow, 100);
     let nobody = refused(Reason::NotLeader(NotLeader { leader: None }));
@@ -42,8 +42,8 @@ fn a_watch_that_has_just_begun_is_not_leaderless() {
     let _client = script.subscribe(1, ("a", "z"), 101, usize::MAX);
     for _ in 0..5 {
         assert!(script.merge.leaderless(&[SubscriptionId(1)]).is_empty());
-        let (piece, ..) = script.place();
-        script.merge.not_placed(piece);
+        let (piece, ..) = script.locate();
+        script.merge.not_located(piece);
         script.merge.check(100);
     }
     assert_eq!(script.merge.leaderless(&[SubscriptionId(1)]), [SubscriptionId(1)], "nobody has found its keys");
@@ -60,12 +60,12 @@ fn a_leader_without_a_lease_is_one() {
 #[test]
 fn silence_is_no_evidence_of_a_missing_leader() {
     let nobody = refused(Reason::NotLeader(NotLeader { leader: None }));
-    for trouble in [RelocateReason::None, RelocateReason::Lost(S2), nobody] {
+    for reason in [RelocateReason::None, RelocateReason::Lost(S2), nobody] {
         let (mut script, _client, _, mut two) = two_regions(MergerLimits::default());
-        assert!(!after_checks(&mut script, &mut two, 1, &trouble));
+        assert!(!after_checks(&mut script, &mut two, 1, &reason));
         (0..100).for_each(|_| script.merge.check(200));
-        assert!(!after_checks(&mut script, &mut two, 0, &trouble), "{trouble:?}");
-        assert!(!after_checks(&mut script, &mut two, 1, &trouble), "a late answer: {trouble:?}");
+        assert!(!after_checks(&mut script, &mut two, 0, &reason), "{reason:?}");
+        assert!(!after_checks(&mut script, &mut two, 1, &reason), "a late answer: {reason:?}");
     }
 }
 
@@ -90,7 +90,7 @@ fn named_leader_counts_only_if_it_answers() {
         let (mut script, _client, _, mut two) = two_regions(MergerLimits::default());
         for _ in 0..5 {
             script.merge.on_left(S2, two, first.clone());
-            let (piece, range, _) = script.place();
+            let (piece, range, _) = script.locate();
             two = script.put(piece, &range, &[(2, "m", S2)])[0].id;
             after_checks(&mut script, &mut two, 1, second);
         }
@@ -102,7 +102,7 @@ fn named_leader_counts_only_if_it_answers() {
 fn failures_of_one_piece_count_for_others_in_its_region() {
     let (mut script, _client, _, mut two) = two_regions(MergerLimits::default());
     script.subscribe(2, ("n", "o"), 101, usize::MAX);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     script.put(piece, &range, &[(2, "m", S2)]);
     assert!(after_checks(&mut script, &mut two, 5, &RelocateReason::Lost(S2)));
     assert_eq!(script.merge.leaderless(&[SubscriptionId(2)]), [SubscriptionId(2)]);

@@ -16,7 +16,7 @@ fn held_for(held: Duration) -> (Script, Arc<Client>) {
     }
     script.merge.store_frontier(S1, &frontier(1_100, &[]));
     script.merge.set_time(1_000 * MS + held);
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let again = script.put(piece, &range, &[(2, "m", S2)])[0].id;
     script.merge.on_joined(S2, again, 100);
     script.merge.store_frontier(S2, &frontier(1_100, &[]));
@@ -26,13 +26,13 @@ fn held_for(held: Duration) -> (Script, Arc<Client>) {
 #[test]
 fn what_was_held_back_comes_in_order_over_a_moment_and_reports_stay_true() {
     let (mut script, client) = held_for(2_000 * MS);
-    assert!(script.merge.hands_over());
+    assert!(script.merge.is_pacing());
     assert!(!script.merge.want(SubscriptionId(1), 1_100), "not all of it has been said");
     let mut heard: Vec<String> = client.lines();
     let mut largest = heard.len();
     for part in 1..=20 {
         script.merge.set_time(3_000 * MS + part * 5 * MS);
-        script.merge.hand_over();
+        script.merge.deliver_paced();
         let lines = client.lines();
         largest = largest.max(lines.len());
         heard.extend(lines);
@@ -41,7 +41,7 @@ fn what_was_held_back_comes_in_order_over_a_moment_and_reports_stay_true() {
     let expected: Vec<String> = (101..=1_100).map(|revision| format!("{revision} b")).collect();
     assert_eq!(heard, expected);
     assert!(largest <= 60, "{largest} at once");
-    assert!(!script.merge.hands_over());
+    assert!(!script.merge.is_pacing());
     script.collect();
     assert!(script.effects.contains(&MergerEffect::Reached { id: SubscriptionId(1), revision: 1_100 }));
 }
@@ -50,15 +50,15 @@ fn what_was_held_back_comes_in_order_over_a_moment_and_reports_stay_true() {
 fn what_has_waited_for_a_moment_comes_at_once() {
     let (script, client) = held_for(100 * MS);
     assert_eq!(client.lines().len(), 1_000);
-    assert!(!script.merge.hands_over());
+    assert!(!script.merge.is_pacing());
 }
 
 #[test]
 fn a_store_that_does_not_come_to_its_turn_delays_nothing_longer() {
     let (mut script, client) = held_for(2_000 * MS);
     script.merge.set_time(9_000 * MS);
-    script.merge.hand_over();
-    assert_eq!((client.lines().len(), script.merge.hands_over()), (1_000, false));
+    script.merge.deliver_paced();
+    assert_eq!((client.lines().len(), script.merge.is_pacing()), (1_000, false));
 }
 
 #[test]

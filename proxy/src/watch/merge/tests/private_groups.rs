@@ -13,7 +13,7 @@ fn resume_from(script: &mut Script, id: u64, start: i64, room: usize) -> Arc<Cli
 
 /// Follows the only piece that needs a place, which must continue `after` this revision. Returns the follow's id.
 fn join(script: &mut Script, after: i64) -> u64 {
-    let (piece, range, _) = script.place();
+    let (piece, range, _) = script.locate();
     let follow = script.put(piece, &range, &[(1, "a", S1)]).remove(0);
     assert_eq!(follow.after, after);
     script.merge.on_joined(S1, follow.id, after);

@@ -134,7 +134,7 @@ struct World {
     regions: Vec<Region>,
     old_routes: Vec<Region>,
     stores: BTreeMap<StoreId, Store>,
-    placing: Vec<(u64, KeyRange)>,
+    locating: Vec<(u64, KeyRange)>,
     watches: BTreeMap<SubscriptionId, Watch>,
     waits: BTreeSet<(SubscriptionId, i64)>,
     next: u64,
@@ -176,7 +176,7 @@ impl World {
             old_routes: vec![whole.clone()],
             regions: vec![whole],
             stores: (1..=STORES).map(|store| (StoreId(store), Store::default())).collect(),
-            placing: Vec::new(),
+            locating: Vec::new(),
             watches: BTreeMap::new(),
             waits: BTreeSet::new(),
             next: 10,
@@ -197,7 +197,7 @@ impl World {
             40..52 => self.obey(store),
             52..72 => self.hear(store),
             72..78 => self.say_frontier(store),
-            78..84 => self.place(),
+            78..84 => self.locate(),
             84..88 => self.watch(),
             88..89 => self.unwatch(),
             // A parked subscription receives no events, and therefore no late ones.
@@ -222,7 +222,7 @@ impl World {
         self.merge.set_time(self.time);
         self.merge.send_due_nudges();
         if self.random.below(4) == 0 {
-            self.merge.hand_over();
+            self.merge.deliver_paced();
         }
         if self.random.below(25) == 0 {
             self.merge.check(self.newest);
@@ -347,10 +347,10 @@ impl World {
     fn follow_up(&mut self) {
         for effect in self.merge.effects() {
             match effect {
-                MergerEffect::Place { piece, range, .. } => self.placing.push((piece, range)),
+                MergerEffect::Locate { piece, range, .. } => self.locating.push((piece, range)),
                 MergerEffect::Follow { store, order } => self.order(store, Order::Follow(order)),
                 MergerEffect::Unfollow { store, id } => self.order(store, Order::Unfollow(id)),
-                MergerEffect::RequestFrontier { store, revision } => {
+                MergerEffect::Nudge { store, revision } => {
                     assert!(revision <= self.newest, "{revision} was never given");
                     self.order(store, Order::Nudge);
                 }
@@ -370,14 +370,14 @@ impl World {
     }
 
     /// Places a piece, sometimes according to an old route.
-    fn place(&mut self) {
-        if self.placing.is_empty() {
+    fn locate(&mut self) {
+        if self.locating.is_empty() {
             return;
         }
-        let at = some_index(&mut self.random, self.placing.len());
-        let (piece, range) = self.placing.swap_remove(at);
+        let at = some_index(&mut self.random, self.locating.len());
+        let (piece, range) = self.locating.swap_remove(at);
         if self.random.below(10) == 0 {
-            return self.merge.not_placed(piece);
+            return self.merge.not_located(piece);
         }
         let routes = if self.random.below(4) == 0 { &self.old_routes } else { &self.regions };
         let tiles = routes.iter().filter(|region| region.range.overlaps(&range)).map(|region| PieceRoute {
@@ -386,7 +386,7 @@ impl World {
             epoch: RegionEpoch { conf_ver: 1, version: region.version },
             store: region.leader,
         });
-        self.merge.placed(piece, tiles.collect());
+        self.merge.located(piece, tiles.collect());
     }
 
     fn watch(&mut self) {
@@ -551,8 +551,8 @@ impl World {
                 self.apply();
             }
             self.old_routes = self.regions.clone();
-            while !self.placing.is_empty() {
-                self.place();
+            while !self.locating.is_empty() {
+                self.locate();
             }
             self.follow_up();
             for store in (1..=STORES).map(StoreId) {
@@ -569,7 +569,7 @@ impl World {
             ids.into_iter().for_each(|id| self.give_room(id, usize::MAX));
             self.pass_time(1_000);
             self.follow_up();
-            if self.placing.is_empty() && self.waits.is_empty() && self.is_quiet() {
+            if self.locating.is_empty() && self.waits.is_empty() && self.is_quiet() {
                 return;
             }
         }
@@ -600,9 +600,9 @@ impl World {
     /// Passes on the messages that are under way, but none of those that they cause. Returns false if there are none.
     fn exchange(&mut self) -> bool {
         self.follow_up();
-        let mut any = !self.placing.is_empty();
-        while !self.placing.is_empty() {
-            self.place();
+        let mut any = !self.locating.is_empty();
+        while !self.locating.is_empty() {
+            self.locate();
         }
         for store in (1..=STORES).map(StoreId) {
             while !self.stores[&store].orders.is_empty() {

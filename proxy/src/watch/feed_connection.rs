@@ -1,9 +1,9 @@
-//! The connection to one store, for all follows there. A store in this process is called directly, the others over gRPC.
+//! The connection for one store's feed, which all follows at that store share. A store in this process is called directly, the others over gRPC.
 //!
 //! 1. The first follow at a store starts a task. It connects and opens the stream. The first order names the cluster and the store. Until
 //!    then, orders wait.
 //! 2. After that, orders are sent as they arrive, and everything that the store sends goes into the hub's [`FeedInbox`], in order.
-//! 3. When the connection ends, becomes unresponsive or cannot be made, the hub places every follow again. Until the pause before the next
+//! 3. When the connection ends, becomes unresponsive or cannot be made, the hub locates the pieces of all follows again. Until the pause before the next
 //!    attempt is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses grow
 //!    until a connection has lasted for a while.
 //! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
@@ -11,7 +11,7 @@
 //! 5. When a [detour](RelayRoutes) to the store begins or ends, the hub replaces the connection without a pause.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last
-//! order was sent, and a few nudges, which [`super::merge::store_stream`] limits.
+//! order was sent, and a few nudges, which [`super::merge::feed_state`] limits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +38,7 @@ use crate::auth::Auth;
 const REST: Duration = Duration::from_secs(1);
 
 /// The state of the connection to a store. Without one, the next order connects.
-pub enum UpstreamState {
+pub enum FeedConnectionState {
     /// Connecting or connected. Orders are sent in this order.
     Up(mpsc::UnboundedSender<WatchOrder>),
     /// The connection has failed. Nothing is sent to the store until the pause before the next attempt is over.
@@ -46,14 +46,14 @@ pub enum UpstreamState {
 }
 
 /// How to reach a store.
-pub enum UpstreamRoute {
+pub enum FeedRoute {
     /// The store is in this process.
     Local(Arc<dyn RegionService>),
     /// The store listens at this address; `None` if the address is unknown.
     Remote(Option<String>, Arc<RelayRoutes>),
 }
 
-impl UpstreamRoute {
+impl FeedRoute {
     /// Resolves when a detour to the store begins or ends.
     pub async fn rerouted(&self) {
         match self {
@@ -70,7 +70,7 @@ pub async fn run(
     is_followed: impl Fn() -> bool + Sync,
     cluster_id: ClusterId,
     store: StoreId,
-    way: &UpstreamRoute,
+    way: &FeedRoute,
     orders: mpsc::UnboundedReceiver<WatchOrder>,
     pause: &mut ReconnectBackoff,
 ) -> Duration {
@@ -78,11 +78,11 @@ pub async fn run(
     let owes = Arc::new(AtomicBool::new(false));
     let dialled = Instant::now();
     let opened = match way {
-        UpstreamRoute::Local(service) => connect_local(&**service, orders).map(|feeds| (feeds, None)),
-        UpstreamRoute::Remote(Some(address), detours) => {
+        FeedRoute::Local(service) => connect_local(&**service, orders).map(|feeds| (feeds, None)),
+        FeedRoute::Remote(Some(address), detours) => {
             connect_remote(cluster_id, store, address, detours, orders, Arc::clone(&owes)).await
         }
-        UpstreamRoute::Remote(None, _) => Err(StoreStreamError::Unknown),
+        FeedRoute::Remote(None, _) => Err(StoreStreamError::Unknown),
     };
     // Follows wait for the whole attempt, so one that hangs is not repeated soon.
     let has_hung = opened.is_err() && dialled.elapsed() > plus_round_trips(POLL_INTERVAL);
@@ -96,19 +96,19 @@ pub async fn run(
     inbox.drain(store).await;
     let rest = if matches!(end, StoreStreamError::Mute) { REST } else { Duration::ZERO };
     tracing::info!(%store, why = %end, "watch stream to store is unavailable");
-    if let UpstreamRoute::Remote(Some(address), detours) = way {
+    if let FeedRoute::Remote(Some(address), detours) = way {
         detours.report_unreachable(address);
     }
     rest.max(if has_hung { pause.after(stood) } else { pause.linear_after(stood) })
 }
 
 /// The messages of a store.
-type UpstreamFeeds = BoxStream<'static, Result<WatchFeed, Status>>;
+type FeedStream = BoxStream<'static, Result<WatchFeed, Status>>;
 
 fn connect_local(
     service: &dyn RegionService,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
-) -> Result<UpstreamFeeds, StoreStreamError> {
+) -> Result<FeedStream, StoreStreamError> {
     let orders = stream::poll_fn(move |context| orders.poll_recv(context)).boxed();
     Ok(service.follow(orders).ok_or(StoreStreamError::Closed)?.map(Ok).boxed())
 }
@@ -120,7 +120,7 @@ async fn connect_remote(
     detours: &Arc<RelayRoutes>,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
     owes: Arc<AtomicBool>,
-) -> Result<(UpstreamFeeds, Option<PoolPeer>), StoreStreamError> {
+) -> Result<(FeedStream, Option<PoolPeer>), StoreStreamError> {
     let via = detours.via(address);
     let peer = PoolPeer::through(address, via.as_deref());
     let channel = peer.connect().await?.to(Callee::Store(cluster_id, store));
@@ -147,7 +147,7 @@ async fn serve(
     (inbox, auth): (&FeedInbox, &Auth),
     is_followed: &(dyn Fn() -> bool + Sync),
     store: StoreId,
-    mut feeds: UpstreamFeeds,
+    mut feeds: FeedStream,
     owes: &AtomicBool,
     peer: Option<PoolPeer>,
 ) -> StoreStreamError {
@@ -245,7 +245,7 @@ mod tests {
                 heard.push(format!("{store} is at {}", frontier.revision));
             }
         };
-        let (way, mut backoff) = (UpstreamRoute::Local(Arc::new(Echo)), ReconnectBackoff::default());
+        let (way, mut backoff) = (FeedRoute::Local(Arc::new(Echo)), ReconnectBackoff::default());
         let pause = tokio::select! {
             biased;
             pause = run((&inbox, &*auth), || true, ClusterId(1), StoreId(3), &way, orders, &mut backoff) => pause,
@@ -302,7 +302,7 @@ mod tests {
     async fn reconnect_backoff_stays_short_while_a_store_restarts() {
         world::simulate(Some(Rc::new(Refusing(Cell::new(0)))));
         let (way, mut pause) =
-            (UpstreamRoute::Remote(Some("127.0.0.1:1".to_owned()), Arc::default()), ReconnectBackoff::default());
+            (FeedRoute::Remote(Some("127.0.0.1:1".to_owned()), Arc::default()), ReconnectBackoff::default());
         for _ in 0..20 {
             let orders = mpsc::unbounded_channel().1;
             let (inbox, auth) = (FeedInbox::default(), Auth::new(&Default::default()));

@@ -1,13 +1,13 @@
-//! What one store has sent on its current stream.
+//! What one store has sent on its current feed.
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::StoreFrontier;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-/// The state of the stream from one store, as far as frontiers are concerned.
+/// The state of one store's feed, as far as frontiers are concerned.
 #[derive(Debug, Default)]
-pub struct StoreStreamState {
-    /// The number of frontiers received since the stream was opened.
+pub struct FeedState {
+    /// The number of frontiers received since the feed was opened.
     pub count: u64,
     /// The last frontier. It applies to every followed region that is not in `lower`.
     pub frontier: i64,
@@ -29,7 +29,7 @@ pub struct StoreStreamState {
     outstanding: bool,
 }
 
-impl StoreStreamState {
+impl FeedState {
     /// The last frontier for the follow with the id `follow` in a region.
     pub fn frontier_of(&self, region: RegionId, follow: u64) -> i64 {
         let of_region = self.lower.get(&region).copied().unwrap_or(self.frontier);
@@ -47,13 +47,13 @@ impl StoreStreamState {
         self.late.extend(frontier.catching_up.iter().map(|late| (late.id, late.revision)));
         self.least = self.lower.values().chain(self.late.values()).copied().fold(self.frontier, i64::min);
         self.outstanding = false;
-        self.request_frontier()
+        self.next_nudge()
     }
 
     /// `revision` is needed. Returns the revision to ask for now.
     pub fn want(&mut self, revision: i64) -> Option<i64> {
         self.wanted = self.wanted.max(revision);
-        self.request_frontier()
+        self.next_nudge()
     }
 
     /// Like [`Self::want`], for a client that waits for a progress report: the store is asked even if an earlier request is outstanding.
@@ -97,14 +97,14 @@ impl StoreStreamState {
         (!is_idle).then(|| self.want_anew(revision))
     }
 
-    /// Like [`StoreStreamState::want`], for a follow that earlier requests did not cover.
+    /// Like [`FeedState::want`], for a follow that earlier requests did not cover.
     pub fn want_anew(&mut self, revision: i64) -> i64 {
         self.wanted = self.wanted.max(revision);
         (self.nudged, self.outstanding) = (self.wanted, true);
         self.wanted
     }
 
-    /// The stream has ended, and another one begins. Groups still need its frontiers.
+    /// The feed has ended, and another one begins. Groups still need its frontiers.
     pub fn reset(&mut self) {
         let hot = std::mem::take(&mut self.hot);
         *self = Self { hot, ..Self::default() };
@@ -116,7 +116,7 @@ impl StoreStreamState {
         revision > self.nudged && revision > self.least
     }
 
-    fn request_frontier(&mut self) -> Option<i64> {
+    fn next_nudge(&mut self) -> Option<i64> {
         if self.outstanding || !self.lacks(self.wanted) {
             return None;
         }
@@ -133,19 +133,19 @@ mod tests {
 
     #[test]
     fn a_store_is_asked_for_what_only_a_region_lacks() {
-        let mut stream = StoreStreamState::default();
-        stream.join(RegionId(7));
+        let mut feed = FeedState::default();
+        feed.join(RegionId(7));
         let lower = vec![RegionFrontier { region_id: 7, revision: 10 }];
         let frontier = StoreFrontier { revision: 20, lower, ..StoreFrontier::default() };
-        assert_eq!(stream.on_frontier(&frontier), None);
-        assert_eq!((stream.want(10), stream.want(15)), (None, Some(15)));
-        assert_eq!(stream.on_frontier(&frontier), None, "the store remembers it");
+        assert_eq!(feed.on_frontier(&frontier), None);
+        assert_eq!((feed.want(10), feed.want(15)), (None, Some(15)));
+        assert_eq!(feed.on_frontier(&frontier), None, "the store remembers it");
     }
 
     #[test]
     fn a_report_waits_for_no_earlier_nudge() {
-        let mut stream = StoreStreamState::default();
-        assert_eq!((stream.want(10), stream.want(11)), (Some(10), None));
-        assert_eq!((stream.want_now(12), stream.want_now(12)), (Some(12), None));
+        let mut feed = FeedState::default();
+        assert_eq!((feed.want(10), feed.want(11)), (Some(10), None));
+        assert_eq!((feed.want_now(12), feed.want_now(12)), (Some(12), None));
     }
 }

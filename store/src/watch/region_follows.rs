@@ -21,7 +21,7 @@ use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 
 use super::catch_up_handover::EventAction as Happened;
-use super::feed::{RangeSubscription, SubscriptionKey};
+use super::feed::{Follow, FollowKey};
 use super::interval_tree::IntervalTree;
 use crate::engine::{FrontierSnapshot, RegionData, SupersededRecords, client_key_value};
 
@@ -29,32 +29,32 @@ use crate::engine::{FrontierSnapshot, RegionData, SupersededRecords, client_key_
 const COPIED_MAX: usize = 64 << 10;
 
 #[derive(Default)]
-pub struct RegionSubscriptions {
-    state: Mutex<SubscriptionIndex>,
+pub struct RegionFollows {
+    state: Mutex<FollowIndex>,
     count: AtomicUsize,
     /// See [`Self::hold_back`].
     held_back: AtomicBool,
 }
 
-pub struct SubscriptionsGuard<'a> {
-    state: MutexGuard<'a, SubscriptionIndex>,
+pub struct FollowsGuard<'a> {
+    state: MutexGuard<'a, FollowIndex>,
     count: &'a AtomicUsize,
 }
 
 #[derive(Default)]
-struct SubscriptionIndex {
+struct FollowIndex {
     /// Follows of one key, by that key. The order has no visible effect, and this hasher is safe even if clients choose the keys.
-    singles: HashMap<Bytes, Vec<Arc<RangeSubscription>>>,
+    singles: HashMap<Bytes, Vec<Arc<Follow>>>,
     /// Follows of more than one key, by range.
-    ranges: IntervalTree<Vec<Arc<RangeSubscription>>>,
+    ranges: IntervalTree<Vec<Arc<Follow>>>,
     /// How many follows want previous values.
     prev_kv: usize,
 }
 
 /// Follows of one feed that want the same events of a transaction.
-type SubscriptionGroup = (u64, bool, Vec<usize>);
+type FollowGroup = (u64, bool, Vec<usize>);
 
-impl RegionSubscriptions {
+impl RegionFollows {
     /// Whether anybody follows the region.
     pub fn any(&self) -> bool {
         self.count.load(Ordering::SeqCst) > 0
@@ -71,54 +71,50 @@ impl RegionSubscriptions {
         self.held_back.load(Ordering::SeqCst)
     }
 
-    pub fn lock(&self) -> SubscriptionsGuard<'_> {
-        SubscriptionsGuard { state: self.state.lock(), count: &self.count }
+    pub fn lock(&self) -> FollowsGuard<'_> {
+        FollowsGuard { state: self.state.lock(), count: &self.count }
     }
 
-    pub fn remove(&self, subscription: &RangeSubscription) {
-        self.lock().remove(subscription);
+    pub fn remove(&self, follow: &Follow) {
+        self.lock().remove(follow);
     }
 
     /// Ends all follows that began in `term` or earlier, with a message to their proxies.
     pub fn end_up_to_term(&self, term: Term, refusal: &Refusal) {
         let mut held = self.lock();
-        let mut gone: Vec<Arc<RangeSubscription>> =
-            held.state.all().filter(|subscription| subscription.term <= term).map(Arc::clone).collect();
-        gone.sort_unstable_by_key(|subscription| subscription.key());
-        for subscription in &gone {
-            subscription.leave(Some(refusal.clone()), 0);
-            held.remove(subscription);
-            subscription.feed.forget(subscription);
+        let mut gone: Vec<Arc<Follow>> =
+            held.state.all().filter(|follow| follow.term <= term).map(Arc::clone).collect();
+        gone.sort_unstable_by_key(|follow| follow.key());
+        for follow in &gone {
+            follow.leave(Some(refusal.clone()), 0);
+            held.remove(follow);
+            follow.feed.forget(follow);
         }
     }
 }
 
-impl SubscriptionsGuard<'_> {
-    pub fn add(&mut self, subscription: Arc<RangeSubscription>) {
-        self.state.add(subscription);
+impl FollowsGuard<'_> {
+    pub fn add(&mut self, follow: Arc<Follow>) {
+        self.state.add(follow);
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// The moment from which on new events are kept for `subscription`; `None` if it has ended.
-    pub fn join(
-        &mut self,
-        subscription: &RangeSubscription,
-        data: &RegionData,
-    ) -> Result<Option<FrontierSnapshot>, Damaged> {
-        let moment = data.frontier_snapshot(&subscription.range, subscription.after)?;
-        Ok(subscription.handover.join().then_some(moment))
+    /// The moment from which on new events are kept for `follow`; `None` if it has ended.
+    pub fn join(&mut self, follow: &Follow, data: &RegionData) -> Result<Option<FrontierSnapshot>, Damaged> {
+        let moment = data.frontier_snapshot(&follow.range, follow.after)?;
+        Ok(follow.handover.join().then_some(moment))
     }
 
-    /// Makes `subscription` live once its past events are queued. First queues the events that were applied meanwhile.
-    pub fn go_live(&mut self, subscription: &RangeSubscription) {
-        subscription.handover.go_live(|events| subscription.feed.push_past(subscription, events));
+    /// Makes `follow` live once its past events are queued. First queues the events that were applied meanwhile.
+    pub fn go_live(&mut self, follow: &Follow) {
+        follow.handover.go_live(|events| follow.feed.push_past(follow, events));
     }
 
     /// Whether anyone wants the previous value of `key` when it changes.
     pub fn wants_prev_kv(&self, key: &[u8]) -> bool {
         let mut wanted = false;
         if self.state.prev_kv > 0 {
-            self.state.at(key, |subscription| wanted |= subscription.prev_kv);
+            self.state.at(key, |follow| wanted |= follow.prev_kv);
         }
         wanted
     }
@@ -140,59 +136,59 @@ impl SubscriptionsGuard<'_> {
         for txn in txns {
             self.state.publish(data, txn, before, &mut slow)?;
         }
-        for subscription in slow {
-            self.remove(&subscription);
-            subscription.feed.forget(&subscription);
+        for follow in slow {
+            self.remove(&follow);
+            follow.feed.forget(&follow);
         }
         Ok(())
     }
 
-    fn remove(&mut self, subscription: &RangeSubscription) {
-        if self.state.remove(subscription) {
+    fn remove(&mut self, follow: &Follow) {
+        if self.state.remove(follow) {
             self.count.fetch_sub(1, Ordering::SeqCst);
         }
     }
 }
 
-impl SubscriptionIndex {
-    fn all(&self) -> impl Iterator<Item = &Arc<RangeSubscription>> {
+impl FollowIndex {
+    fn all(&self) -> impl Iterator<Item = &Arc<Follow>> {
         self.ranges.values().chain(self.singles.values()).flatten()
     }
 
-    fn at<'s>(&'s self, key: &[u8], mut visit: impl FnMut(&'s Arc<RangeSubscription>)) {
+    fn at<'s>(&'s self, key: &[u8], mut visit: impl FnMut(&'s Arc<Follow>)) {
         self.singles.get(key).into_iter().flatten().for_each(&mut visit);
-        self.ranges.at(key, &mut |subscriptions| subscriptions.iter().for_each(&mut visit));
+        self.ranges.at(key, &mut |follows| follows.iter().for_each(&mut visit));
     }
 
-    fn add(&mut self, subscription: Arc<RangeSubscription>) {
-        self.prev_kv += usize::from(subscription.prev_kv);
-        match single(&subscription.range) {
-            Some(key) => self.singles.entry(key).or_default().push(subscription),
-            None => match self.ranges.get_mut(&subscription.range) {
-                Some(subscriptions) => subscriptions.push(subscription),
-                None => self.ranges.insert(subscription.range.clone(), vec![subscription]),
+    fn add(&mut self, follow: Arc<Follow>) {
+        self.prev_kv += usize::from(follow.prev_kv);
+        match single(&follow.range) {
+            Some(key) => self.singles.entry(key).or_default().push(follow),
+            None => match self.ranges.get_mut(&follow.range) {
+                Some(follows) => follows.push(follow),
+                None => self.ranges.insert(follow.range.clone(), vec![follow]),
             },
         }
     }
 
-    fn remove(&mut self, subscription: &RangeSubscription) -> bool {
-        let key = single(&subscription.range);
+    fn remove(&mut self, follow: &Follow) -> bool {
+        let key = single(&follow.range);
         let list = match &key {
             Some(key) => self.singles.get_mut(key),
-            None => self.ranges.get_mut(&subscription.range),
+            None => self.ranges.get_mut(&follow.range),
         };
         let Some(list) = list else { return false };
-        let Some(at) = list.iter().position(|other| std::ptr::eq(Arc::as_ptr(other), subscription)) else {
+        let Some(at) = list.iter().position(|other| std::ptr::eq(Arc::as_ptr(other), follow)) else {
             return false;
         };
         list.swap_remove(at);
         let is_last = list.is_empty();
         match key {
             Some(key) if is_last => _ = self.singles.remove(&key),
-            None if is_last => _ = self.ranges.remove(&subscription.range),
+            None if is_last => _ = self.ranges.remove(&follow.range),
             _ => {}
         }
-        self.prev_kv -= usize::from(subscription.prev_kv);
+        self.prev_kv -= usize::from(follow.prev_kv);
         true
     }
 
@@ -202,54 +198,52 @@ impl SubscriptionIndex {
         data: &RegionData,
         txn: &TxnEffect,
         before: &SupersededRecords,
-        slow: &mut Vec<Arc<RangeSubscription>>,
+        slow: &mut Vec<Arc<Follow>>,
     ) -> Result<(), Damaged> {
-        let mut wanted: BTreeMap<SubscriptionKey, (&Arc<RangeSubscription>, Vec<usize>)> = BTreeMap::new();
+        let mut wanted: BTreeMap<FollowKey, (&Arc<Follow>, Vec<usize>)> = BTreeMap::new();
         let mut events: Vec<Option<RegionEvent>> = Vec::new();
         for (at, change) in txn.changes.iter().enumerate() {
             let (mut any, mut prev_kv) = (false, false);
-            self.at(&change.key, |subscription| {
-                (any, prev_kv) = (true, prev_kv || subscription.prev_kv);
-                wanted.entry(subscription.key()).or_insert_with(|| (subscription, Vec::new())).1.push(at);
+            self.at(&change.key, |follow| {
+                (any, prev_kv) = (true, prev_kv || follow.prev_kv);
+                wanted.entry(follow.key()).or_insert_with(|| (follow, Vec::new())).1.push(at);
             });
             let sub = txn.subs.get(at).copied().unwrap_or(at as u32);
             let before = PrevKvSource { data, superseded: before, wanted: prev_kv };
             events.push(if any { event(&before, change, txn.revision, sub)? } else { None });
         }
-        let mut groups: BTreeMap<SubscriptionGroup, Vec<&Arc<RangeSubscription>>> = BTreeMap::new();
+        let mut groups: BTreeMap<FollowGroup, Vec<&Arc<Follow>>> = BTreeMap::new();
         let message = |ids: Vec<u64>, prev_kv: bool, permits: &[usize]| {
             let events = permits.iter().filter_map(|at| events[*at].clone());
             let shown = events.map(|event| if prev_kv { event } else { without_prev_kv(event) });
             RegionEvents { ids, revision: txn.revision, events: shown.collect() }
         };
-        for (subscription, permits) in wanted.into_values() {
-            if permits.iter().all(|at| events[*at].is_none()) || txn.revision <= subscription.after {
+        for (follow, permits) in wanted.into_values() {
+            if permits.iter().all(|at| events[*at].is_none()) || txn.revision <= follow.after {
                 continue;
             }
             let kept = || {
-                let events = message(vec![subscription.id], subscription.prev_kv, &permits);
+                let events = message(vec![follow.id], follow.prev_kv, &permits);
                 let bytes = events.encoded_len();
                 (events, bytes)
             };
-            match subscription.handover.on_event(kept) {
-                Happened::Now => {
-                    groups.entry((subscription.feed.id, subscription.prev_kv, permits)).or_default().push(subscription)
-                }
+            match follow.handover.on_event(kept) {
+                Happened::Now => groups.entry((follow.feed.id, follow.prev_kv, permits)).or_default().push(follow),
                 Happened::Settled => {}
                 Happened::NoRoom => {
-                    fell_behind(subscription);
-                    slow.push(Arc::clone(subscription));
+                    fell_behind(follow);
+                    slow.push(Arc::clone(follow));
                 }
             }
         }
-        for ((_, prev_kv, permits), subscriptions) in groups {
-            let ids = subscriptions.iter().map(|subscription| subscription.id).collect();
-            let Some(first) = subscriptions.first() else { continue };
-            let to = subscriptions.iter().map(|subscription| &***subscription);
+        for ((_, prev_kv, permits), follows) in groups {
+            let ids = follows.iter().map(|follow| follow.id).collect();
+            let Some(first) = follows.first() else { continue };
+            let to = follows.iter().map(|follow| &***follow);
             if first.feed.push_live(to, message(ids, prev_kv, &permits)).is_err() {
-                for subscription in subscriptions {
-                    fell_behind(subscription);
-                    slow.push(Arc::clone(subscription));
+                for follow in follows {
+                    fell_behind(follow);
+                    slow.push(Arc::clone(follow));
                 }
             }
         }
@@ -265,9 +259,9 @@ fn without_prev_kv(mut shown: RegionEvent) -> RegionEvent {
 }
 
 /// Ends a follow because its proxy does not read its feed. The caller removes the follow from the lists.
-fn fell_behind(subscription: &RangeSubscription) {
+fn fell_behind(follow: &Follow) {
     metrics::counter!("braid_watch_overflows_total").increment(1);
-    subscription.leave(Some(busy("the proxy fell behind")), 0);
+    follow.leave(Some(busy("the proxy fell behind")), 0);
 }
 
 struct PrevKvSource<'a> {

@@ -15,10 +15,10 @@ use braid_proto::pb::RegionEvent;
 use rustc_hash::FxHashMap;
 
 use super::deferred_nudges::EventRate;
+use super::feed_state::FeedState;
 use super::paced_delivery::PacedDelivery;
 use super::pending_events::{self, PendingTxnEvents, REVISION_BYTES};
 use super::range_pieces::{PieceLocation, RangePieces};
-use super::store_stream::StoreStreamState;
 use super::{EventReceiver, MergerLimits, SubscriptionId};
 use crate::watch::RegionsCharge;
 use crate::watch::batch::EventBatch;
@@ -29,22 +29,22 @@ const BATCH_BYTES: usize = BATCH_REVISIONS * (REVISION_BYTES + 32);
 /// The backlog is trimmed again when one in so many of the members that are behind have caught up or left.
 const TRIM_SHARE: usize = 16;
 
-pub struct GroupSubscriber {
+pub struct GroupMember {
     pub id: SubscriptionId,
-    /// The first revision that the subscriber wanted originally.
+    /// The first revision that the member wanted originally.
     pub start: i64,
-    /// The first revision that the subscriber wants and has not accepted yet.
+    /// The first revision that the member wants and has not accepted yet.
     pub next: i64,
-    /// The highest revision of which the subscriber has received an event, or up to which it was promised that nothing more will follow. An
+    /// The highest revision of which the member has received an event, or up to which it was promised that nothing more will follow. An
     /// event at or below that revision can no longer be delivered in order.
     pub counted_on: i64,
-    /// Whether the subscriber's receiver had no room. Then `next` is in the backlog, unless `next` is above the group's frontier.
+    /// Whether the member's receiver had no room. Then `next` is in the backlog, unless `next` is above the group's frontier.
     pub behind: bool,
     pub receiver: Arc<dyn EventReceiver>,
 }
 
-impl GroupSubscriber {
-    /// Offers the subscriber the part of `batch` that it has not accepted yet, which must not be empty. Returns false if that part does not
+impl GroupMember {
+    /// Offers the member the part of `batch` that it has not accepted yet, which must not be empty. Returns false if that part does not
     /// fit whole.
     fn offer(&mut self, batch: &EventBatch) -> bool {
         let from = batch.position(self.next);
@@ -76,7 +76,7 @@ struct SizedBatch {
 }
 
 /// The watches on one range.
-pub struct WatcherGroup {
+pub struct WatchGroup {
     pub range: KeyRange,
     /// Whether events include the previous value.
     pub prev_kv: bool,
@@ -90,8 +90,8 @@ pub struct WatcherGroup {
     pub skipped: i64,
     /// For a private group: the lowest frontier of its lagging follows, at the last check that found any.
     pub lagged_at: Option<i64>,
-    /// The group's subscribers, sorted by id.
-    pub members: Vec<GroupSubscriber>,
+    /// The group's members, sorted by id.
+    pub members: Vec<GroupMember>,
     /// Revisions that callers are waiting for.
     pub waits: BTreeSet<(SubscriptionId, i64)>,
     /// Whether some pieces are paused or have a cut.
@@ -99,7 +99,7 @@ pub struct WatcherGroup {
     /// Since when events have been waiting without a delivery.
     pub idle_since: Duration,
     /// Set while delayed events are being delivered gradually.
-    pub handover: Option<PacedDelivery>,
+    pub pacing: Option<PacedDelivery>,
     pub(super) event_rate: EventRate,
     /// The number of waiting events at which the group's limit is checked again. Set when too many events wait, but all have the same
     /// revision.
@@ -115,8 +115,8 @@ pub struct WatcherGroup {
     backlog: Option<Box<GroupBacklog>>,
 }
 
-impl WatcherGroup {
-    /// A group for events above `frontier`, with a single piece that has no place yet.
+impl WatchGroup {
+    /// A group for events above `frontier`, with a single piece that has no location yet.
     pub fn new(range: KeyRange, prev_kv: bool, frontier: i64, piece: u64) -> Self {
         Self {
             tiling: RangePieces::new(range.clone(), frontier, piece),
@@ -132,7 +132,7 @@ impl WatcherGroup {
             waits: BTreeSet::new(),
             paused: false,
             idle_since: Duration::ZERO,
-            handover: None,
+            pacing: None,
             event_rate: EventRate::default(),
             recheck_at: 0,
             waiting_events: 0,
@@ -143,8 +143,8 @@ impl WatcherGroup {
     }
 
     /// The lowest frontier of the group's pieces. See `RangePieces::min_frontier`.
-    pub fn compute_frontier(&mut self, streams: &FxHashMap<StoreId, StoreStreamState>) -> i64 {
-        self.tiling.min_frontier(streams, self.frontier)
+    pub fn compute_frontier(&mut self, feeds: &FxHashMap<StoreId, FeedState>) -> i64 {
+        self.tiling.min_frontier(feeds, self.frontier)
     }
 
     /// Adds events of one revision, received by the piece at `index`. Returns true if at least one of them is now waiting.
@@ -215,11 +215,7 @@ impl WatcherGroup {
     /// Drops the later half of the waiting events. Returns the last revision of the earlier half, and the pieces that are beyond it: they
     /// have to receive everything after it again. The other pieces get a cut there. The earlier half stays, so the frontier can always
     /// advance. `None` if all events have the same revision.
-    pub fn shed(
-        &mut self,
-        streams: &FxHashMap<StoreId, StoreStreamState>,
-        limits: &MergerLimits,
-    ) -> Option<(i64, Vec<usize>)> {
+    pub fn shed(&mut self, feeds: &FxHashMap<StoreId, FeedState>, limits: &MergerLimits) -> Option<(i64, Vec<usize>)> {
         let events_max = self.waiting_events.min(limits.group_events) / 2;
         let bytes_max = self.waiting_bytes.min(limits.group_bytes) / 2;
         let (mut cut, mut events, mut bytes) = (None, 0, 0);
@@ -247,9 +243,9 @@ impl WatcherGroup {
         let mut ahead = Vec::new();
         for index in (0..dropped.len()).filter(|index| dropped[*index]) {
             let piece = &self.tiling.pieces()[index];
-            if piece.reached(streams) > cut {
+            if piece.reached(feeds) > cut {
                 ahead.push(index);
-            } else if let PieceLocation::Joined { .. } = piece.place {
+            } else if let PieceLocation::Joined { .. } = piece.location {
                 self.tiling.change(index, |piece| piece.cut = cut);
             }
             // Other pieces receive everything above their frontier when they are followed again.
@@ -374,7 +370,7 @@ impl WatcherGroup {
 
     /// Removes the members for which an overflowing backlog is kept. If all are behind, the group waits for the foremost instead, and keeps
     /// those within the same batch.
-    pub fn take_slowest(&mut self) -> Vec<GroupSubscriber> {
+    pub fn take_slowest(&mut self) -> Vec<GroupMember> {
         let Some(backlog) = self.backlog.as_ref().filter(|_| self.all_behind()) else { return self.take_behind() };
         let foremost = self.members.iter().map(|member| member.next).max().unwrap_or(0);
         let ends = backlog.deliveries.iter().map(|delivery| delivery.batch.last());
@@ -385,7 +381,7 @@ impl WatcherGroup {
     }
 
     /// Removes the members that are behind, and the backlog.
-    pub fn take_behind(&mut self) -> Vec<GroupSubscriber> {
+    pub fn take_behind(&mut self) -> Vec<GroupMember> {
         self.backlog = None;
         self.members.extract_if(.., |member| member.behind).collect()
     }
@@ -444,10 +440,10 @@ mod tests {
     #[test]
     fn many_members_catch_up_with_few_looks_at_all_of_them() {
         const MEMBERS: usize = 10_000;
-        let (mut group, room) = (WatcherGroup::new(KeyRange::default(), false, 0, 1), Arc::new(Room::default()));
+        let (mut group, room) = (WatchGroup::new(KeyRange::default(), false, 0, 1), Arc::new(Room::default()));
         for id in (0..MEMBERS as u64).map(SubscriptionId) {
             let receiver = Arc::clone(&room) as Arc<dyn EventReceiver>;
-            group.members.push(GroupSubscriber { id, start: 1, next: 1, counted_on: 0, behind: false, receiver });
+            group.members.push(GroupMember { id, start: 1, next: 1, counted_on: 0, behind: false, receiver });
         }
         let batch = EventBatch::new(vec![RevisionEvents { revision: 1, events: vec![Default::default()] }]);
         assert!(group.send_to_members(SizedBatch { batch, events: 1, bytes: REVISION_BYTES }), "nobody has room");

@@ -5,7 +5,7 @@ use braid_proto::pb::{RefusalCause, RegionEvents, StoreFrontier};
 use braid_world::sabotage;
 
 use super::range_pieces::PieceLocation;
-use super::watcher_group::{GroupSubscriber, WatcherGroup};
+use super::watch_group::{GroupMember, WatchGroup};
 use super::{EventMerger, MergerEffect, RelocateReason};
 use crate::watch::{WatchDelayReason, WatchShortage};
 
@@ -17,19 +17,19 @@ impl EventMerger {
     /// A store has started to send events for a follow. It has already sent everything up to `frontier`.
     pub fn on_joined(&mut self, store: StoreId, id: u64, frontier: i64) {
         let Some((name, index)) = self.find(id) else { return };
-        let since = self.streams.entry(store).or_default().count;
+        let since = self.feeds.entry(store).or_default().count;
         let Some(group) = self.groups.get_mut(&name) else { return };
-        let PieceLocation::Requested { store: asked, region } = group.tiling.pieces()[index].place else { return };
+        let PieceLocation::Requested { store: asked, region } = group.tiling.pieces()[index].location else { return };
         if asked != store {
             return;
         }
         group.tiling.change(index, |piece| {
-            piece.place = PieceLocation::Joined { store, region, since };
+            piece.location = PieceLocation::Joined { store, region, since };
             piece.frontier = piece.frontier.max(frontier);
             (piece.silence.checks, piece.silence.why) = (0, WatchDelayReason::Sought);
         });
         self.leader_searches.on_joined(region);
-        self.streams.entry(store).or_default().join(region);
+        self.feeds.entry(store).or_default().join(region);
         self.note_unresponsive(name);
         let Some(group) = self.groups.get(&name) else { return };
         if !group.is_hot() {
@@ -38,29 +38,29 @@ impl EventMerger {
         let caught_up = if group.private { self.newest_shared(name) } else { None };
         let Some(group) = self.groups.get(&name) else { return };
         let reached = group.tiling.pieces()[index].frontier;
-        let stream = self.streams.entry(store).or_default();
-        stream.hot.insert(name);
+        let feed = self.feeds.entry(store).or_default();
+        feed.hot.insert(name);
         if let Some(needed) = group.needed().max(caught_up)
             && needed > reached
         {
-            let revision = stream.want_anew(needed);
-            self.effects.push(MergerEffect::RequestFrontier { store, revision });
+            let revision = feed.want_anew(needed);
+            self.effects.push(MergerEffect::Nudge { store, revision });
         }
         self.advance(name);
     }
 
     /// A store has ended a follow, or has not started it.
-    pub fn on_left(&mut self, store: StoreId, id: u64, trouble: RelocateReason) {
+    pub fn on_left(&mut self, store: StoreId, id: u64, reason: RelocateReason) {
         let Some((name, index)) = self.find(id) else { return };
         let piece = &self.groups[&name].tiling.pieces()[index];
-        if piece.place.store() == Some(store) {
+        if piece.location.store() == Some(store) {
             let is_store_full =
-                matches!(&trouble, RelocateReason::Rejected(_, why) if why.cause() == RefusalCause::WatchLimit);
+                matches!(&reason, RelocateReason::Rejected(_, why) if why.cause() == RefusalCause::WatchLimit);
             if is_store_full && piece.attempt >= FULL_STORE_ATTEMPTS {
                 return self.give_up_group(name, WatchShortage::Regions);
             }
-            self.leader_searches.on_left(piece.silence.region, &trouble);
-            self.place_again(name, index, trouble);
+            self.leader_searches.on_left(piece.silence.region, &reason);
+            self.relocate(name, index, reason);
         }
     }
 
@@ -68,28 +68,28 @@ impl EventMerger {
     pub fn left_compacted(&mut self, store: StoreId, id: u64, compacted: i64) {
         // Delivers what is possible before deciding which subscriptions lack something.
         if let Some((name, _)) = self.find(id) {
-            self.hand_over_at_once(name);
+            self.deliver_unpaced(name);
         }
         let Some((name, index)) = self.find(id) else { return };
         let Some(group) = self.groups.get_mut(&name) else { return };
-        if group.tiling.pieces()[index].place.store() != Some(store) {
+        if group.tiling.pieces()[index].location.store() != Some(store) {
             return;
         }
-        let reached = group.tiling.pieces()[index].reached(&self.streams).max(group.frontier);
+        let reached = group.tiling.pieces()[index].reached(&self.feeds).max(group.frontier);
         let through = compacted - 1;
         group.tiling.change(index, |piece| (piece.frontier, piece.cut) = (reached.max(through), i64::MAX));
-        self.place_again(name, index, RelocateReason::None);
+        self.relocate(name, index, RelocateReason::None);
         if reached >= through {
             return;
         }
         let Some(group) = self.groups.get_mut(&name) else { return };
         let delivered = group.frontier;
-        let needs_it = |member: &mut GroupSubscriber| match member.behind {
+        let needs_it = |member: &mut GroupMember| match member.behind {
             true => member.next < compacted,
             false => member.next.max(delivered + 1) < compacted,
         };
-        let ended: Vec<GroupSubscriber> = group.members.extract_if(.., needs_it).collect();
-        self.account(name, WatcherGroup::trim_backlog);
+        let ended: Vec<GroupMember> = group.members.extract_if(.., needs_it).collect();
+        self.account(name, WatchGroup::trim_backlog);
         self.account(name, |group| group.skip_to(through));
         for mut member in ended {
             let waits = self.take_waits(name, member.id);
@@ -114,18 +114,18 @@ impl EventMerger {
             let Some(group) = self.groups.get(&name) else { continue };
             let piece = &group.tiling.pieces()[index];
             // Skips what was already received before the piece was followed there.
-            if piece.place.store() != Some(store) || txn.revision <= piece.frontier.max(group.skipped) {
+            if piece.location.store() != Some(store) || txn.revision <= piece.frontier.max(group.skipped) {
                 continue;
             }
             if txn.revision > piece.cut {
                 // Even a blocked group needs the next frontier, to pause the piece.
-                self.streams.entry(store).or_default().hot.insert(name);
+                self.feeds.entry(store).or_default().hot.insert(name);
                 continue;
             }
-            let promised = piece.reached(&self.streams).max(group.frontier);
+            let promised = piece.reached(&self.feeds).max(group.frontier);
             let (was_hot, was_idle) = (group.is_hot(), group.first_waiting().is_none());
             if txn.revision <= promised {
-                let (region, revision) = (piece.place.region().unwrap_or(RegionId::INVALID), txn.revision);
+                let (region, revision) = (piece.location.region().unwrap_or(RegionId::INVALID), txn.revision);
                 self.effects.push(MergerEffect::Broken { store, region, follow: *id, revision, frontier: promised });
                 if !self.pass_by(name, revision) {
                     continue;
@@ -160,11 +160,11 @@ impl EventMerger {
     }
 
     pub fn store_frontier(&mut self, store: StoreId, frontier: &StoreFrontier) {
-        let stream = self.streams.entry(store).or_default();
-        if let Some(revision) = stream.on_frontier(frontier) {
-            self.effects.push(MergerEffect::RequestFrontier { store, revision });
+        let feed = self.feeds.entry(store).or_default();
+        if let Some(revision) = feed.on_frontier(frontier) {
+            self.effects.push(MergerEffect::Nudge { store, revision });
         }
-        let hot = std::mem::take(&mut stream.hot);
+        let hot = std::mem::take(&mut feed.hot);
         for name in hot {
             self.advance(name);
             let stays = self
@@ -172,7 +172,7 @@ impl EventMerger {
                 .get(&name)
                 .is_some_and(|group| group.is_hot() && group.tiling.stores().any(|asked| asked == store));
             if stays {
-                self.streams.entry(store).or_default().hot.insert(name);
+                self.feeds.entry(store).or_default().hot.insert(name);
             }
         }
     }
@@ -183,16 +183,16 @@ impl EventMerger {
     }
 
     /// The connection to a store has ended, with all follows on it.
-    pub fn disconnected(&mut self, store: StoreId, trouble: &RelocateReason) {
+    pub fn disconnected(&mut self, store: StoreId, reason: &RelocateReason) {
         let mut lost: Vec<u64> = Vec::new();
         for group in self.groups.values().filter(|group| group.tiling.stores().any(|asked| asked == store)) {
-            lost.extend(group.tiling.pieces().iter().filter(|p| p.place.store() == Some(store)).map(|p| p.id));
+            lost.extend(group.tiling.pieces().iter().filter(|p| p.location.store() == Some(store)).map(|p| p.id));
         }
         for id in lost {
-            self.on_left(store, id, trouble.clone());
+            self.on_left(store, id, reason.clone());
         }
-        if let Some(stream) = self.streams.get_mut(&store) {
-            stream.reset();
+        if let Some(feed) = self.feeds.get_mut(&store) {
+            feed.reset();
         }
     }
 }
