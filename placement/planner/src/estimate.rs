@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use super::map::REGION_BYTES_MIN;
 use super::{EndedOperator, OperatorOutcome, Planner};
 
-/// Copies that ended longer ago say little about the present, unless they took so long that few can have ended since.
+/// A finished copy counts towards the speed for this many milliseconds. A slow copy counts for [`COPIES_MIN`] times its own duration if that
+/// is longer, because otherwise there would never be enough recent copies.
 const RECENT_MS: u64 = 5 * 60_000;
-/// Fewer copies say little about the speed of many that run side by side.
+/// An estimate needs this many recent copies. Fewer would not show the speed of copies that run in parallel.
 const COPIES_MIN: usize = 3;
 /// The time for the steps of a move apart from copying, and for the next round of the schedulers.
 const STEPS_MS: u64 = 1_000;
@@ -37,7 +38,7 @@ impl Planner {
     }
 }
 
-/// Bytes per second during the time in which any copy ran. Each has a start, an end and bytes; the one that ended last comes first.
+/// Bytes per second during the time in which any copy ran. Each copy has a start, an end and bytes. The last to end comes first.
 fn rate(copies: &[(u64, u64, u64)]) -> Option<u64> {
     let (mut all_bytes, mut busy_ms, mut counted_from_ms) = (0_u64, 0, u64::MAX);
     for &(start_ms, end_ms, bytes) in copies {

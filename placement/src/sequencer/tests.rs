@@ -68,7 +68,7 @@ fn heard(mut request: NumberRequest, answer: &NumberResponse) -> NumberRequest {
     request
 }
 
-/// Prepares and releases a request without a pause, with a lease.
+/// Prepares and releases a request without a pause, as a confirmed leader.
 fn ask(member: &mut Sequencer, request: &NumberRequest) -> NumberResponse {
     let prepared = member.prepare(request, Duration::ZERO);
     member.release(prepared, true)
@@ -176,7 +176,7 @@ fn n3_paused_deposed_sequencer_serves_nothing() {
     ask(&mut p1, &request(4, 1, 1));
     let bound = p1.prepare(&request(1, 1, 0), group.now);
     let numbers = p1.prepare(&request(2, 1, 3), group.now);
-    // P1's lease expires while it is paused. P2 assigns revisions, and they are acknowledged.
+    // P1 is replaced while it is paused. P2 assigns revisions, and they are acknowledged.
     group.elect(&mut p2);
     let (_, acked, _) = block(ask(&mut p2, &request(3, 1, 1)));
     assert!(acked > 5);
@@ -188,7 +188,7 @@ fn n3_paused_deposed_sequencer_serves_nothing() {
 }
 
 #[test]
-fn n3_what_was_sampled_in_an_earlier_office_never_leaves_under_a_later_lease() {
+fn n3_what_was_sampled_in_an_earlier_office_never_leaves_in_a_later_one() {
     let mut group = Group::default();
     let (mut p1, mut p2) = (sequencer(), sequencer());
     group.elect(&mut p1);
@@ -196,7 +196,7 @@ fn n3_what_was_sampled_in_an_earlier_office_never_leaves_under_a_later_lease() {
     group.elect(&mut p2);
     ask(&mut p2, &request(3, 1, 1));
     group.elect(&mut p1);
-    // P1 leads again and has a lease, so the caller's check succeeds. But the counter was read before P2 took over.
+    // P1 leads again and is confirmed, so the caller's check succeeds. But the counter was read before P2 took over.
     assert!(matches!(refusal(p1.release(old, true)), Refusal::NotLeader(_)));
     // The repeated request gets a new block, above everything that P2 assigned.
     let (epoch, base, _) = block(ask(&mut p1, &request(1, 1, 1)));

@@ -46,7 +46,7 @@ fn with_open<T>(change: impl FnOnce(&mut PollBatch) -> T) -> Option<T> {
     OPEN.with_borrow_mut(|open| open.as_mut().map(change))
 }
 
-/// The time at which the batch first asked for it. Good for timeouts, but too old for leases of any kind.
+/// The time of the batch's first call of this function. That is good for timeouts, but too old for the deadline of a client's lease.
 pub fn now() -> Instant {
     with_open(|batch| *batch.now.get_or_insert_with(Instant::now)).unwrap_or_else(Instant::now)
 }

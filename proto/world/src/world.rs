@@ -7,7 +7,7 @@
 //! ```
 //!
 //! There are two kinds of clocks. Tasks use `tokio::time`, which a simulation advances by itself. Code that reads a clock of the machine,
-//! for example for leader leases, asks [`clock`] first.
+//! for example for election timeouts, asks [`clock`] first.
 
 #![allow(clippy::disallowed_methods, reason = "this is where they are called")]
 

@@ -18,11 +18,11 @@ pub struct WatchDelay {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchDelayReason {
     NoLeader,
-    /// Its leader cannot promise anything, most likely because it has no lease.
-    NoLease,
+    /// The region's leader rejects follows, for example while it applies its log or has no contact with a quorum.
+    LeaderBusy,
     /// The leader has not been found yet.
-    Sought,
-    /// Its leader does not promise more, because something is in progress there, or because it has no lease.
+    Locating,
+    /// The region's frontier does not rise, because a write or a transaction is in progress there, or the leader is not confirmed.
     Unfinished,
 }
 
@@ -30,9 +30,9 @@ impl fmt::Display for WatchDelayReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoLeader => "it has no leader",
-            Self::NoLease => "its leader has no lease",
-            Self::Sought => "its leader is being located",
-            Self::Unfinished => "an operation is in progress there, or its leader has no lease",
+            Self::LeaderBusy => "its leader is busy, or has no contact with a quorum",
+            Self::Locating => "its leader is being located",
+            Self::Unfinished => "an operation is in progress there, or its leader has no contact with a quorum",
         })
     }
 }

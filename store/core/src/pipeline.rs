@@ -36,8 +36,8 @@
 //! Work that was not proposed by then certainly did not happen, and is rejected. Proposed entries wait for their outcome outside of the
 //! leadership (`CrossTermState`).
 //!
-//! Deliberately absent: clocks (the shell passes the time, and the sequencer's client has the deadline), the leader's own lease (the shell
-//! checks it, last), retries.
+//! Deliberately absent: clocks (the shell passes the time, and the sequencer's client has the deadline), the confirmation of the
+//! leadership (the shell does that, last), retries.
 
 use std::sync::Arc;
 

@@ -190,7 +190,7 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [CrashRun]) {
             runs.iter()
                 .filter(|run| run.point.then == AfterCrash::DecidesInVain)
                 .for_each(|run| run.coordinator.send_decision());
-            // A lease that was granted before may still hold, but not for long.
+            // The isolated leader steps down once it notices that it has lost its quorum.
             let anchor = anchor(VICTIMS_REGION);
             while world.leader(&anchor).await.1 == VICTIM {
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -25,7 +25,7 @@ thread_local! {
     static ABORTS_ON_TASK_PANIC: Cell<bool> = const { Cell::new(false) };
 }
 
-/// In a test with `start_paused = true`, puts leases and elections on tokio's clock too, and runs the work of raft hosts and other
+/// In a test with `start_paused = true`, puts raft's timers on tokio's clock too, and runs the work of raft hosts and other
 /// background threads as tasks. Files stay real. A loop that never sleeps stops the clock.
 pub fn simulate_if_paused() {
     if world::is_simulated() || !is_paused() {

@@ -14,7 +14,7 @@ use crate::harness::{TestCluster, WAIT_TIMEOUT, http_get, is_long, wait_for};
 
 /// Puts that must be acknowledged between two blows: enough to reach every region from every client.
 const ROUND: u64 = 200;
-/// How long a paused process sleeps: longer than every lease and election.
+/// How long a paused process sleeps: longer than any election.
 const PAUSE: Duration = Duration::from_secs(3);
 /// Counters of a store.
 pub const SNAPSHOTS: &str = "braid_raft_snapshots_received_total";

@@ -299,7 +299,7 @@ static void redirect_vdso_clock(void) {
     overwrite_code(entry, &code, sizeof code);
 }
 
-// Leader leases also end by the cycle counter, which cannot be slowed. braid takes a counter that stays at 0 for a missing one.
+// Releases up to 0.6 also read the cycle counter, which cannot be slowed. They take a counter that stays at 0 for a missing one.
 static int zero_cycle_counter(struct dl_phdr_info *program, size_t size, void *unused) {
     // rdtsc; shl $32, %rdx
     static const uint8_t read_counter[] = {0x0f, 0x31, 0x48, 0xc1, 0xe2, 0x20};

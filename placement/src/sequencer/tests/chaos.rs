@@ -1,9 +1,9 @@
 //! Thousands of random runs of a small world around the sequencer: three members, one replicated record, clients with one outstanding
-//! request each. Messages are lost, delayed and duplicated. There are pauses between reading the counter and checking the lease, crashes,
+//! request each. Messages are lost, delayed and duplicated. There are pauses between reading the counter and confirming the leader, crashes,
 //! planned handovers, and windows in the log that the next leader may or may not inherit.
 //!
-//! The world keeps only the promises that raft makes: each term has one leader, a new leader is elected only after the old lease has ended,
-//! and its sequencer starts when everything that it inherited is applied.
+//! The world keeps only the promises that raft makes: each term has one leader, a leader cannot be confirmed after the next one is elected,
+//! and a sequencer starts when everything that its leader inherited is applied.
 //!
 //! The tests check that each number is assigned to one request only (R1), that what a request gets is above everything acknowledged before
 //! it was made (R2, R5), and that missing numbers were counted as holes, or belonged to a process that died (R3).
@@ -48,7 +48,7 @@ struct World {
     paused: Vec<Vec<(NumberRequest, PreparedAssignment)>>,
     /// The leader, and whether it can still be confirmed.
     leader: Option<usize>,
-    lease: bool,
+    has_quorum: bool,
     term: u64,
     record: WindowRecord,
     /// Proposed, but not committed.
@@ -75,7 +75,7 @@ impl World {
             members: (0..MEMBERS).map(|_| Sequencer::new(CLUSTER)).collect(),
             paused: (0..MEMBERS).map(|_| Vec::new()).collect(),
             leader: None,
-            lease: false,
+            has_quorum: false,
             term: 0,
             record: WindowRecord::default(),
             tail: Vec::new(),
@@ -166,8 +166,8 @@ impl World {
         }
         let index = self.dice.roll(self.paused[member].len());
         let (request, prepared) = self.paused[member].swap_remove(index);
-        let lease = self.lease && self.leader == Some(member) && prepared.term() == Term(self.term);
-        let answer = self.members[member].release(prepared, lease);
+        let is_confirmed = self.has_quorum && self.leader == Some(member) && prepared.term() == Term(self.term);
+        let answer = self.members[member].release(prepared, is_confirmed);
         assert!(!matches!(answer.refusal, Some(Refusal::Behind(_))), "nothing was restored: {answer:?}");
         if answer.refusal.is_none() {
             self.check_unique(&request, &answer);
@@ -222,7 +222,7 @@ impl World {
     /// Commits the oldest proposal of the current leader. That needs the same quorum as a confirmation, so a leader without one makes no
     /// progress.
     fn commit(&mut self) {
-        if self.tail.is_empty() || !self.lease {
+        if self.tail.is_empty() || !self.has_quorum {
             return;
         }
         let proposal = self.tail.remove(0);
@@ -265,7 +265,7 @@ impl World {
     /// The leader dies, or it is only cut off, and learns later or never that it was replaced.
     fn lose_leader(&mut self) {
         let Some(leader) = self.leader.take() else { return };
-        self.lease = false;
+        self.has_quorum = false;
         match self.dice.roll(3) {
             0 => {
                 self.members[leader] = Sequencer::new(CLUSTER);
@@ -283,11 +283,11 @@ impl World {
     /// A planned transfer: stop, record the last revision, then elect.
     fn hand_over(&mut self) {
         let Some(leader) = self.leader else { return };
-        if !self.lease {
+        if !self.has_quorum {
             return;
         }
         let Some(handover) = self.members[leader].stop(self.now) else { return };
-        // Requests prepared before may still be answered while the lease holds.
+        // Requests prepared before may still be answered while the leader can be confirmed.
         for (request, prepared) in std::mem::take(&mut self.paused[leader]) {
             let answer = self.members[leader].release(prepared, true);
             if answer.refusal.is_none() {
@@ -300,7 +300,7 @@ impl World {
             self.apply(proposal, Some(leader));
         }
         self.leader = None;
-        self.lease = false;
+        self.has_quorum = false;
     }
 
     fn crash_client(&mut self) {
@@ -324,7 +324,7 @@ impl World {
         let member = self.dice.roll(MEMBERS);
         self.term += 1;
         self.leader = Some(member);
-        self.lease = true;
+        self.has_quorum = true;
         self.members[member].begin(Term(self.term), &self.record, self.now);
     }
 

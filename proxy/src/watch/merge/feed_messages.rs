@@ -26,7 +26,7 @@ impl EventMerger {
         group.tiling.change(index, |piece| {
             piece.location = PieceLocation::Joined { store, region, since };
             piece.frontier = piece.frontier.max(frontier);
-            (piece.silence.checks, piece.silence.why) = (0, WatchDelayReason::Sought);
+            (piece.silence.checks, piece.silence.why) = (0, WatchDelayReason::Locating);
         });
         self.leader_searches.on_joined(region);
         self.feeds.entry(store).or_default().join(region);

@@ -128,8 +128,8 @@ impl RelocateReason {
             RelocateReason::Lost(_) => Some(WatchDelayReason::NoLeader),
             RelocateReason::Rejected(_, refusal) => Some(match &refusal.reason {
                 Some(Reason::NotLeader(not_leader)) if not_leader.leader.is_none() => WatchDelayReason::NoLeader,
-                Some(Reason::Busy(_)) => WatchDelayReason::NoLease,
-                _ => WatchDelayReason::Sought,
+                Some(Reason::Busy(_)) => WatchDelayReason::LeaderBusy,
+                _ => WatchDelayReason::Locating,
             }),
         }
     }

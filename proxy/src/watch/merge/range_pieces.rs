@@ -150,7 +150,7 @@ pub struct RangePieces {
 impl RangePieces {
     /// A single piece for events above `frontier`, which has no location yet.
     pub fn new(range: KeyRange, frontier: i64, piece: u64) -> Self {
-        let silence = UnresponsivePiece { checks: 0, region: RegionId::INVALID, why: WatchDelayReason::Sought };
+        let silence = UnresponsivePiece { checks: 0, region: RegionId::INVALID, why: WatchDelayReason::Locating };
         let (attempt, location, cut) = (0, PieceLocation::Nowhere, i64::MAX);
         let whole = WatchedPiece {
             id: piece,

@@ -7,7 +7,7 @@ use braid_proto::pb::{self, Refusal, RefusalCause, RegionResponse, refusal, regi
 
 use super::effects::Effect;
 
-/// A response that needs the lease of `term`, which is checked afterwards.
+/// A response that is sent only after this peer has been confirmed as the leader of `term`.
 pub fn reply_if_leader<R, W>(to: R, term: Term, response: region_response::Result) -> Effect<R, W> {
     Effect::ConfirmLeader { to, term, answer: RegionResponse { result: Some(response), phases: None } }
 }

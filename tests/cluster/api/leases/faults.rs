@@ -10,7 +10,7 @@ use crate::faults::kill::wait_fully_replicated;
 use crate::harness::{TestCluster, WAIT_TIMEOUT, wait_for};
 
 const TTL: i64 = 3;
-/// Longer than the TTL, every election and every lease of a leader.
+/// Longer than the TTL and than any election.
 const PAUSE: Duration = Duration::from_secs(4);
 /// Keep-alives that take longer than the TTL.
 const MORE: usize = 8;

@@ -50,9 +50,9 @@ fn a_watch_that_has_just_begun_is_not_leaderless() {
 }
 
 #[test]
-fn a_leader_without_a_lease_is_one() {
+fn a_busy_leader_counts_as_a_leader() {
     let (mut script, _client, _, mut two) = two_regions(MergerLimits::default());
-    let busy = refused(Reason::Busy(Busy { what: "no lease".to_owned(), retry_after_ms: 0, ..Default::default() }));
+    let busy = refused(Reason::Busy(Busy { what: "no quorum".to_owned(), retry_after_ms: 0, ..Default::default() }));
     assert!(!after_checks(&mut script, &mut two, 100, &busy));
 }
 
