@@ -1,10 +1,8 @@
 //! A running etcd moves to a new cluster under load, with everything that clients know of it, and that can be taken back.
 
 use std::collections::BTreeMap;
-use std::process::Command;
 use std::sync::Arc;
 
-use braid_control::admin::RESTORE_SECRET;
 use braid_control::pb::restoration_client::RestorationClient;
 use braid_control::pb::{LoadRestoreRequest, ReadRestoredRequest, RestoreEnd, RestorePart, RestoreProgress};
 use braid_loadtest::client::{EndpointAddress, unlimited};
@@ -21,20 +19,22 @@ use braid_proto::pb::{RestoredChange, RestoredTxn};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::runtime::Runtime;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
 
 use crate::api::etcdctl::Etcdctl;
 use crate::backups::point_in_time::put_op;
-use crate::faults::kill::counted;
 use crate::harness::certificates::CertificateDir;
-use crate::harness::clients::{self, RunningProgram};
+use crate::harness::clients::RunningProgram;
 use crate::harness::etcd::EtcdProcess;
-use crate::harness::{TestCluster, braid, free_url, wait_for};
+use crate::harness::{TestCluster, free_url, wait_for};
 use crate::operations::consistency::SAME_CRC;
 
 mod closed_sides;
 mod comparison;
+mod driver;
+
+use driver::MigrateRun;
 
 const PAGE: &str = include_str!("../../../docs/operations/migration.md");
 /// The lease with which a move claims its etcd.
@@ -45,142 +45,6 @@ const FILLED: &str = "being filled by braid migrate";
 const LEFT: &str = "moved clients back to etcd";
 /// What a cut-over says if only stopping etcd ends its renewals.
 const STOP: &str = "stop all members of etcd now";
-
-/// `braid migrate` from one cluster to another, with its notes in a directory of its own.
-struct MigrateRun {
-    from: String,
-    to: String,
-    notes: tempfile::TempDir,
-    /// Where it tells how far it is.
-    pages: String,
-    /// The flags with the certificates for both sides, and the login.
-    credentials: Vec<String>,
-}
-
-impl MigrateRun {
-    fn new(from: &str, to: &str) -> Self {
-        let notes = tempfile::tempdir().expect("a temporary folder");
-        Self { from: from.to_owned(), to: to.to_owned(), notes, pages: free_url(), credentials: Vec::new() }
-    }
-
-    /// A migration by the administrator of both sides.
-    fn between(etcd: &EtcdProcess, cluster: &TestCluster) -> Self {
-        let (from, to) = (etcd.security.admin(), cluster.security.admin());
-        let mut credentials = [from.tls_flags("from-"), to.tls_flags("to-")].concat();
-        credentials.extend(from.login().map(str::to_owned));
-        Self { credentials, ..Self::new(&etcd.url, &cluster.endpoints[0]) }
-    }
-
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = braid();
-        command.args(["migrate", args[0]]).arg(self.notes.path()).args(&args[1..]);
-        command.args(["--from", &self.from, "--to", &self.to]).args(&self.credentials);
-        command
-    }
-
-    /// Whether it has done so, and what it said.
-    fn run(&self, args: &[&str]) -> (bool, String) {
-        let output = clients::output(&mut self.command(args), b"");
-        let said = [output.stdout, output.stderr].concat();
-        (output.status.success(), String::from_utf8_lossy(&said).into_owned())
-    }
-
-    /// Runs a command that has to succeed. Returns what it said.
-    #[track_caller]
-    fn does(&self, args: &[&str]) -> String {
-        let (done, said) = self.run(args);
-        assert!(done, "{said}");
-        said
-    }
-
-    /// Runs a command that has to fail, and to say `why`.
-    #[track_caller]
-    fn rejects(&self, args: &[&str], why: &str) {
-        let (done, said) = self.run(args);
-        assert!(!done && said.contains(why), "{args:?}: {said}");
-    }
-
-    /// Copies everything, and moves the clients.
-    fn cuts_over(&self) {
-        _ = self.follow("behind").interrupt().remaining_output();
-        self.does(&["cut-over"]);
-    }
-
-    /// Starts a command, and waits until it says `until`. Also returns that line.
-    fn start(&self, args: &[&str], until: &str) -> (RunningProgram, String) {
-        let running = RunningProgram::start(&mut self.command(args));
-        let line = std::iter::repeat_with(|| running.line()).find(|line| line.contains(until)).expect("a line");
-        (running, line)
-    }
-
-    /// Follows until it says so.
-    fn follow(&self, until: &str) -> RunningProgram {
-        self.start(&["follow", "--listen-metrics-urls", &self.pages], until).0
-    }
-
-    /// Runs a cut-over that has to ask for `etcd` to be stopped, and does that.
-    fn cuts_over_with_stop(&self, etcd: &mut EtcdProcess, args: &[&str]) {
-        let (running, _) = self.start(&[&["cut-over"], args].concat(), STOP);
-        etcd.process.kill().expect("it can be killed");
-        assert!(running.remaining_output().concat().contains("Keep etcd stopped"));
-    }
-
-    /// Runs an undo that has to ask for `etcd` to be started, and does that.
-    fn undoes_with_start(&self, etcd: &mut EtcdProcess, args: &[&str]) {
-        let (running, _) = self.start(&[&["undo"], args].concat(), "start the members of etcd now");
-        etcd.process.restart().expect("it starts again");
-        assert!(running.remaining_output().concat().contains("the state directory can be deleted"));
-    }
-
-    /// What is in the notes.
-    fn noted(&self) -> Value {
-        let notes = std::fs::read(self.notes.path().join("migration.json")).expect("notes");
-        serde_json::from_slice(&notes).expect("JSON")
-    }
-
-    /// Writes another stage into the notes, as if a command had been killed there.
-    fn is_at(&self, stage: &str) {
-        self.note("stage", stage.into());
-    }
-
-    fn note(&self, field: &str, value: Value) {
-        let mut notes = self.noted();
-        notes[field] = value;
-        std::fs::write(self.notes.path().join("migration.json"), notes.to_string()).expect("room");
-    }
-
-    /// The option with which etcdctl passes the lock on the old side.
-    fn login(&self) -> String {
-        format!("--user=root:{}", self.noted()["password"].as_str().expect("text"))
-    }
-
-    /// The name of the migration in the new side's checkpoint.
-    fn source(&self) -> String {
-        format!("braid migrate {:x}", self.noted()["id"].as_u64().expect("a number"))
-    }
-
-    fn with_secret<T>(&self, message: T) -> Request<T> {
-        let (mut request, secret) = (Request::new(message), self.noted()["secret"].as_str().expect("text").parse());
-        request.metadata_mut().insert(RESTORE_SECRET, secret.expect("ASCII"));
-        request
-    }
-
-    /// Closes the new side, as if a command had done so and had been killed then.
-    fn closes_new_side(&self) {
-        let member_id = self.noted()["id"].as_u64().expect("a number");
-        set_alarm(&self.to, member_id, AlarmAction::Activate);
-        wait_for("that side to be closed", || is_closed(&Etcdctl::at(&self.to), &[]).then_some(()));
-    }
-
-    /// Waits until the side that follows has all of `revision`, and says so.
-    fn reaches(&self, revision: i64) {
-        let says = |name: &str| counted(&self.pages, name);
-        wait_for("the metrics to say how far it is", || {
-            (says("braid_migrate_revision")? >= revision as f64 && says("braid_migrate_behind_seconds")? < 60.0)
-                .then_some(())
-        });
-    }
-}
 
 /// Makes calls without the retries of etcd's clients.
 fn call<T>(url: &str, calls: impl AsyncFnOnce(Channel) -> T) -> T {

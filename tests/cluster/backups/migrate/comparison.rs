@@ -3,6 +3,7 @@
 use etcd_client::{Client, Txn, TxnOp};
 
 use super::*;
+use crate::faults::kill::counted;
 
 /// Gives the new side these keys, as created at `revision`, in place of what etcd has at that revision.
 fn replicate_wrongly(this: &MigrateRun, revision: i64, puts: &[(&'static str, &'static str)]) {
