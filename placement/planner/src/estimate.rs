@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::map::REGION_BYTES_MIN;
 use super::{EndedOperator, OperatorOutcome, Planner};
 
-/// A finished copy counts towards the speed for this many milliseconds. A slow copy counts for [`COPIES_MIN`] times its own duration if that
-/// is longer, because otherwise there would never be enough recent copies.
+/// A finished copy counts towards the speed for this many milliseconds. A slow copy counts for [`COPIES_MIN`] times its own duration if
+/// that is longer, because otherwise there would never be enough recent copies.
 const RECENT_MS: u64 = 5 * 60_000;
 /// An estimate needs this many recent copies. Fewer would not show the speed of copies that run in parallel.
 const COPIES_MIN: usize = 3;

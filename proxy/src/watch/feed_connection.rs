@@ -1,11 +1,12 @@
-//! The connection for one store's feed, which all follows at that store share. A store in this process is called directly, the others over gRPC.
+//! The connection for one store's feed, which all follows at that store share. A store in this process is called directly, the others over
+//! gRPC.
 //!
 //! 1. The first follow at a store starts a task. It connects and opens the stream. The first order names the cluster and the store. Until
 //!    then, orders wait.
 //! 2. After that, orders are sent as they arrive, and everything that the store sends goes into the hub's [`FeedInbox`], in order.
-//! 3. When the connection ends, becomes unresponsive or cannot be made, the hub locates the pieces of all follows again. Until the pause before the next
-//!    attempt is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses grow
-//!    until a connection has lasted for a while.
+//! 3. When the connection ends, becomes unresponsive or cannot be made, the hub locates the pieces of all follows again. Until the pause
+//!    before the next attempt is over, follows at this store are returned immediately, because another store most likely leads by then. The
+//!    pauses grow until a connection has lasted for a while.
 //! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
 //!    the store is unresponsive.
 //! 5. When a [detour](RelayRoutes) to the store begins or ends, the hub replaces the connection without a pause.
@@ -95,7 +96,7 @@ pub async fn run(
     };
     inbox.drain(store).await;
     let rest = if matches!(end, StoreStreamError::Mute) { REST } else { Duration::ZERO };
-    tracing::info!(%store, why = %end, "watch stream to store is unavailable");
+    tracing::info!(%store, why = %end, "the watch feed of a store is unavailable");
     if let FeedRoute::Remote(Some(address), detours) = way {
         detours.report_unreachable(address);
     }

@@ -1,5 +1,5 @@
-//! Connects the [merge](super::merge) with the stores. The hub has a task for each store's feed, a task that merges the feeds' messages, and
-//! a task that *locates* pieces: it finds their regions and the stores that lead those.
+//! Connects the [merge](super::merge) with the stores. The hub has a task for each store's feed, a task that merges the feeds' messages,
+//! and a task that *locates* pieces: it finds their regions and the stores that lead those.
 //!
 //! ```text
 //!                                   ┌─ Follow, Unfollow, Nudge ─► feed_connection ─► inbox ─┐ events, frontiers

@@ -13,8 +13,8 @@
 //!    catches up in a private group, with others that start nearby (`private_groups`), and then moves to the shared one.
 //! 2. A group tiles its range with pieces, one for each region. If following a piece ends because of a refusal, a split or a broken
 //!    connection, it keeps its frontier, is located again, and continues from there.
-//! 3. Events (`feed_messages`) wait in the group until the lowest frontier of all pieces has reached them. Then all events of a revision are
-//!    delivered together. Stores are nudged for their frontiers, in a busy group only after a while (`deferred_nudges`).
+//! 3. Events (`feed_messages`) wait in the group until the lowest frontier of all pieces has reached them. Then all events of a revision
+//!    are delivered together. Stores are nudged for their frontiers, in a busy group only after a while (`deferred_nudges`).
 //! 4. The cost of a frontier depends on the number of groups that are waiting for it, not of those that exist.
 //! 5. If a receiver has no room, it is behind. The group stores what it misses, within limits. Beyond them, the receiver is parked, and
 //!    gets a private group when it has room. If all are behind, the group waits for them instead (`flow_control`).

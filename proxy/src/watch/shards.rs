@@ -1,4 +1,5 @@
-//! Divides a proxy's watches among several hubs, so that they can use several cores. Each hub has its own lock and its own feeds from stores.
+//! Divides a proxy's watches among several hubs, so that they can use several cores. Each hub has its own lock and its own feeds from
+//! stores.
 //!
 //! The hash of the watched range chooses the hub. So watches of the same range still share one group, and a store sends their events once.
 //! Choosing by client would spread one popular range, too, but every hub would follow it.

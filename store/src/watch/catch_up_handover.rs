@@ -1,9 +1,9 @@
 //! How a follow passes from its past events to new ones: none is left out, sent twice, or sent after the follow has ended.
 //!
 //! Three threads are involved. One reads the past, one applies entries and sends what they did, and one may end the follow. The first two
-//! hold the region's lock ([`super::region_follows`]) when they call [`CatchUpHandover::join`], [`CatchUpHandover::go_live`] and [`CatchUpHandover::on_event`]. So
-//! everything that is applied before the follow joins is in the snapshot taken at that moment. Everything that is applied later waits here
-//! until the snapshot has been read.
+//! hold the region's lock ([`super::region_follows`]) when they call [`CatchUpHandover::join`], [`CatchUpHandover::go_live`] and
+//! [`CatchUpHandover::on_event`]. So everything that is applied before the follow joins is in the snapshot taken at that moment. Everything
+//! that is applied later waits here until the snapshot has been read.
 //!
 //! This module also knows up to which revision a follow has been sent everything. It is not enough to have read the past up to there: a
 //! share of a transaction may be applied later and wait here, although its revision is far below what was read. So a page only counts up to

@@ -1,6 +1,7 @@
 //! What is sent to one proxy: a limited queue of messages, and the proxy's follows.
 //!
-//! Lock order, outermost first: a region's [`super::region_follows::RegionFollows`]; a follow's `handover`; a feed's `follows`; a feed's `queue`.
+//! Lock order, outermost first: a region's [`super::region_follows::RegionFollows`]; a follow's `handover`; a feed's `follows`; a feed's
+//! `queue`.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -97,7 +97,7 @@ pub enum Action {
     LookEarly(usize),
     /// A store that has heard this revision queues a frontier (F1, `Pipeline::frontiers`, `store/src/watch/advance_frontier.rs`).
     Flush { region: usize, heard: u8 },
-    /// The proxy takes the next message of a region's stream (F3, R6, `proxy/src/watch/merge/store_news.rs`).
+    /// The proxy takes the next message of a region's stream (F3, R6, `proxy/src/watch/merge/feed_messages.rs`).
     Take(usize),
     /// A region gets a new leader, whose log may have the proposed entries (O1, O2). The old one keeps its follow, and does not know.
     ChangeLeader { region: usize, keeps_entries: bool },

@@ -1,6 +1,6 @@
 //! Thousands of random runs of a small world around the sequencer: three members, one replicated record, clients with one outstanding
-//! request each. Messages are lost, delayed and duplicated. There are pauses between reading the counter and confirming the leader, crashes,
-//! planned handovers, and windows in the log that the next leader may or may not inherit.
+//! request each. Messages are lost, delayed and duplicated. There are pauses between reading the counter and confirming the leader,
+//! crashes, planned handovers, and windows in the log that the next leader may or may not inherit.
 //!
 //! The world keeps only the promises that raft makes: each term has one leader, a leader cannot be confirmed after the next one is elected,
 //! and a sequencer starts when everything that its leader inherited is applied.
