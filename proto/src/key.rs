@@ -123,6 +123,23 @@ impl KeyRange {
         };
         KeyRange { start, end }
     }
+
+    /// The parts of this range that lie outside `gaps`. Both lists are in key order, and their ranges do not overlap.
+    pub fn without(&self, gaps: &[KeyRange]) -> Vec<KeyRange> {
+        let (mut parts, mut start) = (Vec::new(), self.start.clone());
+        for gap in gaps.iter().filter(|gap| gap.overlaps(self)) {
+            if start < gap.start {
+                parts.push(KeyRange { start, end: gap.start.clone() });
+            }
+            if gap.end.is_empty() {
+                return parts;
+            }
+            start = gap.end.clone();
+        }
+        parts.push(KeyRange { start, end: self.end.clone() });
+        parts.retain(|part| !part.is_empty());
+        parts
+    }
 }
 
 #[cfg(test)]

@@ -13,11 +13,17 @@ use crate::etcd::etcdserverpb::RangeRequest;
 use crate::id::RegionId;
 use crate::pb::{
     MemberSupport, NumberRequest, NumberResponse, RegionEpoch, RegionRequest, RegionResponse, Saturation, WatchFeed,
-    WatchOrder,
+    WatchOrder, region_response,
 };
 
 /// A future that owns what it needs.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
+
+impl From<region_response::Result> for RegionResponse {
+    fn from(result: region_response::Result) -> Self {
+        Self { result: Some(result), phases: None }
+    }
+}
 
 /// The regions of one store. proxy -> store.
 pub trait RegionService: Send + Sync + 'static {

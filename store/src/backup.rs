@@ -88,5 +88,5 @@ fn compress(versions: Vec<KeyVersion>, compacted: i64) -> Option<BackupBlock> {
 }
 
 fn page_response(page: VersionsResponse) -> RegionResponse {
-    RegionResponse { result: Some(region_response::Result::Versions(page)), phases: None }
+    RegionResponse::from(region_response::Result::Versions(page))
 }

@@ -457,7 +457,7 @@ fn frontier_request(region: &RegionPeer, at_least: i64) -> region_request::Op {
 
 fn frontier_response(revision: i64, index: u64) -> RegionResponse {
     let frontier = FrontierResponse { revision, index };
-    RegionResponse { result: Some(region_response::Result::Frontier(frontier)), phases: None }
+    RegionResponse::from(region_response::Result::Frontier(frontier))
 }
 
 #[cfg(test)]

@@ -70,7 +70,7 @@ pub async fn serve(
         }
     });
     match hash.await {
-        Ok(Ok(hash)) => RegionResponse { result: Some(hash), phases: None },
+        Ok(Ok(hash)) => RegionResponse::from(hash),
         Ok(Err(HashError::Compacted)) => etcd_error(error::COMPACTED),
         Ok(Err(HashError::Cancelled)) => refusal(timed_out("hashing the range timed out")),
         Ok(Err(HashError::Damaged(damage))) => {

@@ -228,10 +228,7 @@ pub fn revoked(
         // If the state is that of a living lease, it was granted since.
         let Ok(region_response::Result::LeaseState(_)) = state else { return None };
         let revision = read_revision::take(&sequencer, call).await.ok()?.revision;
-        Some(RegionResponse {
-            result: Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision })),
-            phases: None,
-        })
+        Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision }).into())
     };
     Box::pin(async move {
         let response = response.await;

@@ -47,7 +47,7 @@ pub fn frozen(region: &RegionPeer) -> RegionResponse {
             FrozenResponse { held, lasts, ..FrozenResponse::default() }
         }
     };
-    RegionResponse { result: Some(region_response::Result::Frozen(response)), phases: None }
+    RegionResponse::from(region_response::Result::Frozen(response))
 }
 
 /// Whether a region with a peer here is frozen to be merged into `region`.

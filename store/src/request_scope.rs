@@ -14,12 +14,13 @@
 use std::slice;
 
 use braid_proto::error;
-use braid_proto::id::Term;
+use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, RegionEpoch, RegionResponse};
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{Pipeline, busy};
 use braid_world::sabotage;
+use tonic::Status;
 
 use crate::engine::{EngineReadError, ReadView};
 use crate::region::{Effects, RegionPeer, Requester, WakeSender, etcd_error, refusal};
@@ -160,6 +161,16 @@ impl RegionPeer {
         });
         seen.map_err(|rejected| refusal(if self.is_destroyed() { self.destroyed_refusal() } else { rejected }).into())
     }
+}
+
+/// Rejects a stream whose first message is `meant` for another store than the `own` one.
+pub fn check_addressee(own: (ClusterId, StoreId), meant: (u64, u64)) -> Result<(), Status> {
+    let meant = (ClusterId(meant.0), StoreId(meant.1));
+    if own != meant {
+        let why = format!("this is store {} of cluster {}, not store {} of cluster {}", own.1, own.0, meant.1, meant.0);
+        return Err(Status::failed_precondition(why));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -52,6 +52,7 @@ use crate::merge;
 use crate::read::{self, cache_miss::once_cached};
 use crate::region::{RegionPeer, ResponseSender, etcd_error, refusal};
 use crate::regions::{AwaitedLeader, RegionRegistry};
+use crate::request_scope::check_addressee;
 use crate::restore;
 use crate::two_phase;
 
@@ -544,19 +545,6 @@ impl RegionStoreService {
     pub fn through(self, local: Arc<dyn RegionService>) -> Self {
         Self { local, ..self }
     }
-
-    fn check(&self, frame: &RequestFrame) -> Result<(), Status> {
-        if frame.cluster_id != self.cluster_id.0 || frame.to_store != self.store_id.0 {
-            return Err(Status::failed_precondition(format!(
-                "this is store {} of cluster {}, not store {} of cluster {}",
-                self.store_id,
-                self.cluster_id,
-                StoreId(frame.to_store),
-                ClusterId(frame.cluster_id)
-            )));
-        }
-        Ok(())
-    }
 }
 
 #[tonic::async_trait]
@@ -574,7 +562,7 @@ impl RegionStore for RegionStoreService {
         let mut frames = request.into_inner();
         let first = frames.message().await?;
         if let Some(frame) = &first {
-            self.check(frame)?;
+            check_addressee((self.cluster_id, self.store_id), (frame.cluster_id, frame.to_store))?;
         }
         let (answers, outgoing) = mpsc::channel(connection::FRAMES_READY);
         let local = Arc::new(coordinator::CoordinatorConnection::new(Arc::clone(&self.local)));

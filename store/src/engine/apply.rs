@@ -56,21 +56,6 @@ impl SupersededRecords {
 }
 
 impl RegionData {
-    /// [`Self::apply_keeping`] without keeping superseded records.
-    ///
-    /// # Errors
-    /// See [`Self::apply_keeping`].
-    #[must_use = "a batch that was not written must not count as applied"]
-    pub fn apply(
-        &self,
-        txns: &[TxnEffect],
-        locks: &[LockRow],
-        leases: &[LeaseRow],
-        batch: WriteBatch,
-    ) -> Result<(), Damaged> {
-        self.apply_keeping(txns, locks, leases, batch, &|_| false).map(drop)
-    }
-
     /// Adds `txns` and the rows of locks and leases to `batch`, writes it, and publishes what readers need to know. One batch can have
     /// several transactions, and several changes of one key. Returns the superseded records of the keys for which `wanted` returns true.
     ///

@@ -1,6 +1,7 @@
 //! Reads of a region's current state: of one key without a snapshot, of ranges with one. Requests come through [`super::read_view`].
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 use braid_proto::key::KeyRange;
@@ -213,24 +214,23 @@ pub struct MaskedView<'a> {
     pub deleted: &'a DeletedRanges,
 }
 
-impl MaskedView<'_> {
-    /// The parts of `range` outside of `gone`. Both lists are in key order.
-    fn rest(gone: &[KeyRange], range: &KeyRange) -> Vec<KeyRange> {
-        let mut rest = Vec::new();
-        let mut start = range.start.clone();
-        for gone in gone.iter().filter(|gone| gone.overlaps(range)) {
-            if start < gone.start {
-                rest.push(KeyRange { start, end: gone.start.clone() });
-            }
-            if gone.end.is_empty() {
-                return rest;
-            }
-            start = gone.end.clone();
+/// Visits what `scan` finds in each of `parts`, until `visit` stops.
+fn scan_parts(
+    parts: &[KeyRange],
+    visit: Visit<'_>,
+    scan: impl Fn(&KeyRange, Visit<'_>) -> Result<(), Damaged>,
+) -> Result<(), Damaged> {
+    let mut flow = ControlFlow::Continue(());
+    for part in parts {
+        scan(part, &mut |key, record| {
+            flow = visit(key, record);
+            flow
+        })?;
+        if flow.is_break() {
+            break;
         }
-        rest.push(KeyRange { start, end: range.end.clone() });
-        rest.retain(|rest| !rest.is_empty());
-        rest
     }
+    Ok(())
 }
 
 impl BaseView for MaskedView<'_> {
@@ -245,23 +245,12 @@ impl BaseView for MaskedView<'_> {
     }
 
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        let mut stopped = false;
-        for rest in Self::rest(&self.deleted.ranges, range) {
-            self.base.scan(&rest, &mut |key, record| {
-                let flow = visit(key, record);
-                stopped = flow.is_break();
-                flow
-            })?;
-            if stopped {
-                break;
-            }
-        }
-        Ok(())
+        scan_parts(&range.without(&self.deleted.ranges), visit, |part, visit| self.base.scan(part, visit))
     }
 
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged> {
         let mut keys = 0;
-        for rest in Self::rest(&self.deleted.ranges, range) {
+        for rest in range.without(&self.deleted.ranges) {
             let except: Vec<&[u8]> = except.iter().copied().filter(|key| rest.contains(key)).collect();
             keys += self.base.count(&rest, &except)?;
         }
@@ -269,18 +258,8 @@ impl BaseView for MaskedView<'_> {
     }
 
     fn scan_at(&self, range: &KeyRange, revision: i64, visit: Visit<'_>) -> Result<(), Damaged> {
-        let mut stopped = false;
-        for rest in Self::rest(self.deleted.at(revision), range) {
-            self.base.scan_at(&rest, revision, &mut |key, record| {
-                let flow = visit(key, record);
-                stopped = flow.is_break();
-                flow
-            })?;
-            if stopped {
-                break;
-            }
-        }
-        Ok(())
+        let parts = range.without(self.deleted.at(revision));
+        scan_parts(&parts, visit, |part, visit| self.base.scan_at(part, revision, visit))
     }
 
     fn tail(&self, range: &KeyRange, keys: u64) -> Option<KeyRange> {
@@ -288,6 +267,6 @@ impl BaseView for MaskedView<'_> {
     }
 
     fn count_at(&self, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {
-        Self::rest(self.deleted.at(revision), range).iter().map(|rest| self.base.count_at(rest, revision)).sum()
+        range.without(self.deleted.at(revision)).iter().map(|rest| self.base.count_at(rest, revision)).sum()
     }
 }

@@ -204,19 +204,6 @@ impl RegionData {
 }
 
 impl EngineSnapshot {
-    /// [`Self::past_events_within`] without a limit.
-    #[cfg(test)]
-    pub fn past_events(
-        &self,
-        range: &KeyRange,
-        cursor: EventCursor,
-        upto: i64,
-        prev_kv: bool,
-        ahead: &mut ChangeReadAhead,
-    ) -> Result<EventPage, Damaged> {
-        self.past_events_within(range, cursor, upto, prev_kv, ahead, &mut HistoryQuota::default())
-    }
-
     /// The next events in `range` after `cursor`, up to revision `upto`. `ahead` is kept between the pages of one past. It may come from an
     /// earlier moment, because nothing is added to what was final then.
     pub fn past_events_within(

@@ -120,18 +120,6 @@ pub enum CountsPart {
 }
 
 impl StoredKey {
-    pub fn column_family(&self) -> &'static str {
-        match self {
-            Self::Latest { .. } => LATEST,
-            Self::History { .. } => HISTORY,
-            Self::Event { .. } | Self::EventsMark { .. } | Self::AppliedMark { .. } | Self::Boundary => EVENTS,
-            Self::Counts { .. } | Self::Series => EVENTS,
-            Self::Lock { .. } => LOCKS,
-            Self::Lease { .. } => LEASES,
-            Self::Attached { .. } => ATTACHED,
-        }
-    }
-
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match self {

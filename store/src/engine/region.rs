@@ -78,7 +78,7 @@ pub struct RegionDataInner {
     pub locks: AppliedLocks,
 }
 
-/// The data of one region replica. Any thread can read it; only one thread at a time may call [`Self::apply`] and [`Self::on_region`].
+/// The data of one region replica. Any thread can read it; only one thread at a time may call [`Self::apply_keeping`] and [`Self::on_region`].
 pub struct RegionData {
     pub(super) db: Arc<DB>,
     pub(super) region: RegionId,

@@ -119,6 +119,24 @@ impl<'a> EngineReader<'a> {
 
     /// The record of `key` at `revision`, if it is in history because it was superseded later.
     pub fn version_at(&self, key: &[u8], revision: i64) -> Result<Option<Record>, Damaged> {
+        let decode = |value: &[u8]| live_at(key, value, revision)?.map(|record| decode_record(key, record)).transpose();
+        self.read_history(key, revision, decode)
+    }
+
+    /// Revision and sub of the change that superseded the newest version of `key` in history.
+    pub fn last_superseded(&self, key: &[u8]) -> Result<Option<(i64, u32)>, Damaged> {
+        self.read_history(key, i64::MAX, |mut value| {
+            superseded_by(&mut value).map(Some).ok_or_else(|| without_end(key))
+        })
+    }
+
+    /// Decodes the newest row of `key` in history that was written at or below `revision`, if there is one.
+    fn read_history<T>(
+        &self,
+        key: &[u8],
+        revision: i64,
+        decode: impl FnOnce(&[u8]) -> Result<Option<T>, Damaged>,
+    ) -> Result<Option<T>, Damaged> {
         let mut options = self.options();
         // Lets the bloom filter answer for keys without history.
         options.set_prefix_same_as_start(true);
@@ -127,26 +145,7 @@ impl<'a> EngineReader<'a> {
         key::history_key(&mut row, key, revision, u32::MAX);
         rows.seek(&row);
         match rows.item()? {
-            Some((found, value)) if key::history_prefix(found) == key::history_prefix(&row) => {
-                live_at(key, value, revision)?.map(|record| decode_record(key, record)).transpose()
-            }
-            _ => Ok(None),
-        }
-    }
-
-    /// Revision and sub of the change that superseded the newest version of `key` in history.
-    pub fn last_superseded(&self, key: &[u8]) -> Result<Option<(i64, u32)>, Damaged> {
-        let mut options = self.options();
-        // Lets the bloom filter answer for keys without history.
-        options.set_prefix_same_as_start(true);
-        let mut rows = self.rows(HISTORY, options);
-        let mut row = Vec::new();
-        key::history_key(&mut row, key, i64::MAX, u32::MAX);
-        rows.seek(&row);
-        match rows.item()? {
-            Some((found, mut value)) if key::history_prefix(found) == key::history_prefix(&row) => {
-                superseded_by(&mut value).map(Some).ok_or_else(|| without_end(key))
-            }
+            Some((found, value)) if key::history_prefix(found) == key::history_prefix(&row) => decode(value),
             _ => Ok(None),
         }
     }

@@ -37,6 +37,7 @@ mod raft_snapshots;
 mod read_only_txns;
 mod salvaged;
 mod scan_limits;
+mod shorthands;
 mod size;
 mod split;
 mod stored_counts;

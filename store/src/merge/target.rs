@@ -32,7 +32,7 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
     let epoch = request.epoch.unwrap_or_default();
     let response = || {
         let absorbed = has_absorbed(&region.handle().region(), &source);
-        RegionResponse { result: Some(region_response::Result::Absorb(AbsorbResponse { absorbed })), phases: None }
+        RegionResponse::from(region_response::Result::Absorb(AbsorbResponse { absorbed }))
     };
     let current = region.handle().region();
     // These are facts, whichever peer knows them. A replica that lags behind the epoch knows none.

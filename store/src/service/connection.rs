@@ -185,9 +185,7 @@ fn call(local: &dyn RegionService, budget: &MemoryBudget, request: RegionRequest
         Some(charge) => local.call(detached(request, budget)).inspect(move |_| drop(charge)).boxed(),
         // It waits at its proxy, which holds it anyway.
         None if budget.fits_alone(bytes * WRITE_COPIES) => ready(refusal(memory_in_use())),
-        None => {
-            ready(RegionResponse { result: Some(region_response::Result::Error(budget.rejection())), phases: None })
-        }
+        None => ready(RegionResponse::from(region_response::Result::Error(budget.rejection()))),
     }
 }
 

@@ -92,7 +92,7 @@ mod tests {
     fn answer(id: u64, values: usize, value_bytes: usize) -> TaggedResponse {
         let kv = |number: usize| KeyValue { value: vec![number as u8; value_bytes].into(), ..Default::default() };
         let range = RangeResponse { kvs: (0..values).map(kv).collect(), count: id as i64, ..Default::default() };
-        let response = RegionResponse { result: Some(region_response::Result::Range(range)), phases: None };
+        let response = RegionResponse::from(region_response::Result::Range(range));
         TaggedResponse { id, response: Some(response), ..Default::default() }
     }
 

@@ -12,6 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
 use super::{FeedHandle, WatchPublisher};
+use crate::request_scope::check_addressee;
 
 /// After so many orders, their answers are sent and other tasks run. Reading from HTTP/2 never yields while there is a backlog.
 const ORDERS_PER_TURN: u64 = 256;
@@ -40,25 +41,17 @@ impl RegionWatch for RegionWatchService {
         let Some(first) = orders.message().await? else {
             return Err(Status::invalid_argument("the stream ended before the first command"));
         };
-        if first.cluster_id != self.cluster_id.0 || first.to_store != self.store_id.0 {
-            return Err(Status::failed_precondition(format!(
-                "this is store {} of cluster {}, not store {} of cluster {}",
-                self.store_id,
-                self.cluster_id,
-                StoreId(first.to_store),
-                ClusterId(first.cluster_id)
-            )));
-        }
-        let following = self.publisher.connect();
+        check_addressee((self.cluster_id, self.store_id), (first.cluster_id, first.to_store))?;
+        let handle = self.publisher.connect();
         let (sender, receiver) = mpsc::channel(2);
-        tokio::spawn(serve_stream(following, first, orders, sender));
+        tokio::spawn(serve_stream(handle, first, orders, sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }
 
 /// Carries out the orders of one proxy until it disconnects.
 async fn serve_stream(
-    following: FeedHandle,
+    handle: FeedHandle,
     first: WatchOrder,
     mut orders: impl Stream<Item = Result<WatchOrder, Status>> + Unpin,
     tell: mpsc::Sender<Result<WatchFeed, Status>>,
@@ -71,7 +64,7 @@ async fn serve_stream(
         };
         let mut count = 0_u64;
         while let Some(order) = next {
-            if let Err(bad) = following.handle_request(order) {
+            if let Err(bad) = handle.handle_request(order) {
                 _ = tell.send(Err(Status::invalid_argument(bad.to_string()))).await;
                 return;
             }
@@ -86,7 +79,7 @@ async fn serve_stream(
         }
     };
     let speak = async {
-        while let Some(news) = following.next().await {
+        while let Some(news) = handle.next().await {
             if tell.send(Ok(news)).await.is_err() {
                 return;
             }
@@ -116,8 +109,8 @@ mod tests {
             (0..100 * ORDERS_PER_TURN).map(move |id| WatchOrder { order: Some(follow(id)), ..Default::default() });
         let orders = futures::stream::iter(orders.map(Ok)).chain(futures::stream::pending());
         let (sender, mut receiver) = mpsc::channel(2);
-        let following = store.context.hooks.publisher.connect();
-        let serving = tokio::spawn(serve_stream(following, WatchOrder::default(), orders, sender));
+        let handle = store.context.hooks.publisher.connect();
+        let serving = tokio::spawn(serve_stream(handle, WatchOrder::default(), orders, sender));
         let first = receiver.recv().await.expect("an answer").expect("no error");
         assert_eq!(first.news.len() as u64, ORDERS_PER_TURN);
         drop(receiver);

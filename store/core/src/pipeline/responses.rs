@@ -3,31 +3,25 @@
 use braid_proto::error::EtcdStatus;
 use braid_proto::frozen_text::{LARGE_DELETE_RUNNING, WAITING_FOR_MEMORY};
 use braid_proto::id::Term;
-use braid_proto::pb::{self, Refusal, RefusalCause, RegionResponse, refusal, region_response};
+use braid_proto::pb::{self, Refusal, RefusalCause, refusal, region_response};
 
 use super::effects::Effect;
 
 /// A response that is sent only after this peer has been confirmed as the leader of `term`.
 pub fn reply_if_leader<R, W>(to: R, term: Term, response: region_response::Result) -> Effect<R, W> {
-    Effect::ConfirmLeader { to, term, answer: RegionResponse { result: Some(response), phases: None } }
+    Effect::ConfirmLeader { to, term, answer: response.into() }
 }
 
 pub fn reply<R, W>(to: R, result: region_response::Result) -> Effect<R, W> {
-    Effect::Reply { to, answer: RegionResponse { result: Some(result), phases: None } }
+    Effect::Reply { to, answer: result.into() }
 }
 
 pub fn reject<R, W>(to: R, refusal: Refusal) -> Effect<R, W> {
-    Effect::Reply {
-        to,
-        answer: RegionResponse { result: Some(region_response::Result::Refusal(refusal)), phases: None },
-    }
+    reply(to, region_response::Result::Refusal(refusal))
 }
 
 pub fn error<R, W>(to: R, error: EtcdStatus) -> Effect<R, W> {
-    Effect::Reply {
-        to,
-        answer: RegionResponse { result: Some(region_response::Result::Error(error.into())), phases: None },
-    }
+    reply(to, region_response::Result::Error(error.into()))
 }
 
 /// Refusal: the request has to use the protocol for transactions over several regions.

@@ -81,20 +81,8 @@ fn distance(low: &[u8], high: &[u8]) -> (Reverse<usize>, u8) {
 
 /// The parts of `ranges` that lie outside `own`.
 pub fn outside(ranges: &[LeaseRange], own: &KeyRange) -> Vec<LeaseRange> {
-    let mut left = Vec::new();
-    for range in key_ranges(ranges) {
-        if !range.overlaps(own) {
-            left.push(LeaseRange { start: range.start, end: range.end });
-            continue;
-        }
-        if range.start < own.start {
-            left.push(LeaseRange { start: range.start.clone(), end: own.start.clone() });
-        }
-        if !own.end.is_empty() && (range.end.is_empty() || own.end < range.end) {
-            left.push(LeaseRange { start: own.end.clone(), end: range.end });
-        }
-    }
-    left
+    let parts = key_ranges(ranges).flat_map(|range| range.without(std::slice::from_ref(own)));
+    parts.map(|KeyRange { start, end }| LeaseRange { start, end }).collect()
 }
 
 #[cfg(test)]
