@@ -174,9 +174,9 @@ enum LockWaitPolicy<'a> {
     Try {
         /// Transactions that have been decided.
         happened: &'a [TxnId],
-        /// For the primary, if the other locks are requested at the same time: the term in which it must be granted, and the newest lock of
-        /// that leader that was known before.
-        parallel: Option<(u64, u64)>,
+        /// For the primary, if the other locks are requested at the same time: the newest known lock of the primary's leader. Only a leader
+        /// of that lock's term may grant the request.
+        required_leader: Option<LockToken>,
     },
 }
 
@@ -338,12 +338,12 @@ impl TxnLocks {
         how: LockWaitPolicy<'_>,
         call: RequestContext,
     ) -> Result<LockAttempt, AcquireLocksError> {
-        let (decided, parallel) = match how {
+        let (decided, leader) = match how {
             LockWaitPolicy::Wait => (Vec::new(), None),
-            LockWaitPolicy::Try { happened, parallel } => (happened.to_vec(), parallel),
+            LockWaitPolicy::Try { happened, required_leader } => (happened.to_vec(), required_leader),
         };
-        let (primary_region, (primary_term, primary_seq)) =
-            parallel.map_or((0, (0, 0)), |parallel| (part.region.0, parallel));
+        let (primary_region, primary_term, primary_seq) =
+            leader.map_or((0, 0, 0), |leader| (part.region.0, leader.term, leader.seq));
         let op = region_request::Op::Lock(LockRequest {
             txn: Some(self.txn),
             primary: self.primary.clone(),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::key::strip_user;
-use braid_proto::pb::{TxnId, region_response};
+use braid_proto::pb::{LockToken, TxnId, region_response};
 use futures::future::join_all;
 
 use super::{
@@ -109,8 +109,8 @@ impl<'a> LockAcquisition<'a> {
     /// that must grant it, because a participant may already have asked that leader for the record, and "no record" is final (rule M3).
     pub(super) async fn lock_in_key_order(mut self) -> Result<(TxnLocks, Vec<GrantedLock>), AcquireLocksError> {
         let (hints, parts) = (self.hints, self.parts);
-        let parallel = hints.parallel_term(&parts[0]).filter(|_| parts.len() > 1);
-        let mut conflict = if parallel.is_some() { self.try_missing(parallel).await? } else { Some(0) };
+        let required_leader = hints.leader_for_parallel_locks(&parts[0]).filter(|_| parts.len() > 1);
+        let mut conflict = if required_leader.is_some() { self.try_missing(required_leader).await? } else { Some(0) };
         while let Some(index) = conflict {
             self.release_beyond(index).await;
             let known_decided = self.decided_txns.len();
@@ -125,7 +125,7 @@ impl<'a> LockAcquisition<'a> {
             }
             if let Some(primary) = self.granted[0].as_ref().filter(|_| index == 0) {
                 // If the leader's term has changed, that was why the first request was rejected.
-                let was_refused = parallel.is_some_and(|(term, _)| term == primary.token.term);
+                let was_refused = required_leader.is_some_and(|leader| leader.term == primary.token.term);
                 if was_refused || self.decided_txns.len() > known_decided {
                     hints.conflicts.record_lock_conflict(&parts[0].ranges, &[]);
                 }
@@ -136,13 +136,13 @@ impl<'a> LockAcquisition<'a> {
         Ok(self.into_locks())
     }
 
-    /// Tries all missing locks in parallel. See [`LockWaitPolicy::Try`] for `parallel`.
-    async fn try_missing(&mut self, parallel: Option<(u64, u64)>) -> Result<Option<usize>, AcquireLocksError> {
+    /// Tries all missing locks in parallel. See [`LockWaitPolicy::Try`] for `required_leader`.
+    async fn try_missing(&mut self, required_leader: Option<LockToken>) -> Result<Option<usize>, AcquireLocksError> {
         // A request may wait for a decided transaction, and the primary needs heartbeats meanwhile.
         self.locks.start_heartbeat();
         let is_missing = |index: &usize| self.granted[*index].is_none() && self.last_agent != Some(*index);
         let missing: Vec<usize> = (0..self.parts.len()).filter(is_missing).collect();
-        self.request(&missing, LockWait::Try { parallel }).await
+        self.request(&missing, LockWait::Try { required_leader }).await
     }
 
     /// Requests the locks of the parts at `indexes` in parallel, and returns the first index with a conflict. After an error, all locks are
@@ -153,9 +153,10 @@ impl<'a> LockAcquisition<'a> {
         let requests = indexes.iter().map(|&index| {
             let policy = match wait {
                 LockWait::Wait => LockWaitPolicy::Wait,
-                LockWait::Try { parallel } => {
-                    LockWaitPolicy::Try { happened: &self.decided_txns, parallel: parallel.filter(|_| index == 0) }
-                }
+                LockWait::Try { required_leader } => LockWaitPolicy::Try {
+                    happened: &self.decided_txns,
+                    required_leader: required_leader.filter(|_| index == 0),
+                },
             };
             self.locks.request_lock(&parts[index], policy, self.call)
         });
@@ -199,7 +200,7 @@ impl<'a> LockAcquisition<'a> {
                         // An earlier copy of the request may have arrived after all, and its lock may be the one in the way.
                         LockWait::Wait => self.locks.requested_keys.push(part.key().clone()),
                         // The primary also rejects an outdated term, which is no contention.
-                        LockWait::Try { parallel: Some(_) } if index == 0 => {}
+                        LockWait::Try { required_leader: Some(_) } if index == 0 => {}
                         LockWait::Try { .. } => conflicts.record_lock_conflict(&part.ranges, &contended),
                     }
                     conflict = conflict.or(Some(index));
@@ -246,7 +247,7 @@ impl<'a> LockAcquisition<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LockWait {
     Wait,
-    Try { parallel: Option<(u64, u64)> },
+    Try { required_leader: Option<LockToken> },
 }
 
 /// Waits for the locks and barriers that are in the way of `part`, without taking a lock. The request queues like any other, and has a

@@ -36,10 +36,9 @@ pub struct KnownLeader {
 const DECIDED_TXNS_MAX: usize = 16;
 
 impl LockHints {
-    /// The term in which `primary` may be locked at the same time as the others, and the newest known seq of its leader.
-    pub(super) fn parallel_term(&self, primary: &RegionLockSpec) -> Option<(u64, u64)> {
-        let token = self.leader(primary.region).token?;
-        (!self.conflicts.is_contended(&primary.ranges)).then_some((token.term, token.seq))
+    /// The newest known lock of the leader of `primary`, if `primary` may be locked at the same time as the other parts.
+    pub(super) fn leader_for_parallel_locks(&self, primary: &RegionLockSpec) -> Option<LockToken> {
+        self.leader(primary.region).token.filter(|_| !self.conflicts.is_contended(&primary.ranges))
     }
 
     /// What is known of the leader of `region`.
