@@ -1,4 +1,5 @@
-//! Accessors of a guard: a list of allowed certificate names or of revoked certificates.
+//! Accessors of an *access list*: a list of allowed certificate names or of revoked certificates. The admin API's message for one is
+//! [`Guard`], and a data directory keeps them in the file `guards`. Those two names are public, and stay.
 
 use crate::pb::{Guard, GuardKind};
 

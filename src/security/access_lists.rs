@@ -1,4 +1,4 @@
-//! The guards of this process: for each kind of port, a list of allowed names and one of revoked certificates.
+//! The access lists of this process: for each kind of port, a list of allowed names and one of revoked certificates.
 
 use std::net::IpAddr;
 
@@ -21,7 +21,7 @@ pub fn needs_tls(urls: &[Url]) -> bool {
         && urls.iter().all(|url| url.has_tls() || url.host() == "localhost" || is_loopback(url.host()))
 }
 
-/// The guards that `settings` set in vain, because their port asks for no certificates.
+/// The access lists that `settings` set in vain, because their port asks for no certificates.
 pub fn ineffective(settings: &TlsSettings, has_tls: bool, [names, revoked]: PortGuardKinds) -> Vec<Guard> {
     if has_tls && settings.require_client_cert {
         return Vec::new();
@@ -33,7 +33,7 @@ pub fn ineffective(settings: &TlsSettings, has_tls: bool, [names, revoked]: Port
 }
 
 impl Security {
-    /// The guards in force, as other processes are told.
+    /// The access lists in force, as this process reports them to others.
     pub fn guards(&self, with_revoked: bool) -> Guards {
         let mut lists = Vec::new();
         for (credentials, [names, revoked]) in self.checking() {
@@ -106,7 +106,7 @@ impl Security {
         Ok(())
     }
 
-    /// The credentials that guards have an effect on. A port that asks for no certificates lets everybody in.
+    /// The credentials to which access lists apply. A port that asks for no certificates accepts every caller.
     fn checking(&self) -> impl Iterator<Item = (&TlsCredentials, PortGuardKinds)> {
         let peers = self.peers.as_deref().filter(|peers| peers.settings().require_client_cert || !self.listens);
         let clients = self.clients.as_deref().filter(|clients| clients.settings().require_client_cert);

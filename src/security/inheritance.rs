@@ -1,13 +1,13 @@
-//! Gives a process that joins a cluster the guards that its flags lack, so that it is no more open than the members.
+//! Gives a process that joins a cluster the access lists that its flags lack, so that it is no more open than the members.
 //!
-//! | Process | Asks the members | Keeps an inherited guard |
+//! | Process | Asks the members | Keeps an inherited access list |
 //! |---|---|---|
 //! | Store, proxy | At its start, and every few seconds | Until all members answer that they have none |
-//! | Member | When it joins with an empty data directory; from then on like a store, for the guards that it got | Until a flag replaces it |
+//! | Member | When it joins with an empty data directory; from then on like a store, for the lists that it got | Until a flag replaces it |
 //!
 //! Any member answers, with or without a leader. A process that has saved nothing waits for an answer before it serves.
 //!
-//! A running member inherits no further kinds of guards, and does not save its flags, because one flag would become a permanent setting of
+//! A running member inherits no further kinds of lists, and does not save its flags, because one flag would become a permanent setting of
 //! the cluster. It follows only the other members' flags, so two members cannot keep an outdated list alive for each other.
 
 use std::collections::BTreeSet;
@@ -45,15 +45,15 @@ pub struct GuardInheritance {
     security: Security,
     /// The kinds that the flags lack.
     wanted: Vec<GuardKind>,
-    /// The inherited guards in force.
+    /// The inherited access lists in force.
     held: Vec<Guard>,
     /// Whether the process is a store or a proxy.
     follows_members: bool,
-    /// Whether guards that other members have inherited themselves are ignored.
+    /// Whether access lists that other members have inherited themselves are ignored.
     follows_only_flags: bool,
     /// The peer names in `held` are from before this start. The members may have other names by now.
     is_unconfirmed: bool,
-    /// The data directory, if there is one, and whether its file has the guards in force.
+    /// The data directory, if there is one, and whether its file has the access lists in force.
     dir: Option<PathBuf>,
     is_saved: bool,
     /// Whether the process has saved nothing before this start.
@@ -140,7 +140,7 @@ impl GuardInheritance {
         Ok(())
     }
 
-    /// A member has determined its cluster. From now on it asks only for the kinds of guards that it has inherited.
+    /// A member has determined its cluster. From now on it asks only for the kinds of access lists that it has inherited.
     pub fn keep_only_inherited_kinds(&mut self) {
         self.wanted.retain(|kind| self.held.iter().any(|guard| guard.kind() == *kind));
         self.follows_only_flags = true;
@@ -174,7 +174,7 @@ impl GuardInheritance {
         }
     }
 
-    /// Asks, applies and saves. Returns the reasons if the guards could not be had. `limit` shortens the usual wait for an answer.
+    /// Asks, applies and saves. Returns the reasons if no lists were obtained. `limit` shortens the usual wait for an answer.
     /// `all` are the addresses of all current members; empty: they are not known.
     async fn round(&mut self, mut members: Vec<String>, all: &[String], limit: Duration) -> Result<Option<String>> {
         if self.wanted.is_empty() || members.is_empty() {
@@ -257,7 +257,7 @@ impl GuardInheritance {
         Ok(())
     }
 
-    /// Writes the guards to the directory, if they have changed.
+    /// Writes the access lists to the directory, if they have changed.
     pub async fn save(&mut self) -> Result<()> {
         let Some(dir) = self.dir.clone().filter(|_| !self.is_saved) else { return Ok(()) };
         let mut lists = self.held.clone();
@@ -275,7 +275,7 @@ impl GuardInheritance {
     }
 }
 
-/// Chooses among guards of one kind. `is_complete`: every member has answered.
+/// Chooses among access lists of one kind. `is_complete`: every member has answered.
 ///
 /// 1. That of the first member with a flag. For peer names, the union of all flags, because members may each list only the others.
 /// 2. The one that is held, unless it follows the members and none of them has the flag any more.

@@ -1,4 +1,4 @@
-//! Asks another process for its guards: its lists of allowed names and of revoked certificates.
+//! Asks another process for its access lists, of allowed names and of revoked certificates.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub fn guards_request(with_revoked: bool) -> Request<DescribeRequest> {
     Request::new(DescribeRequest { only_guards: true, with_revoked, ..DescribeRequest::default() })
 }
 
-/// The guards of the process at a cluster port; `None`: it does not describe itself to this caller.
+/// The access lists of the process at a peer port; `None`: the process does not describe itself to this caller.
 ///
 /// # Errors
 /// If it does not answer.

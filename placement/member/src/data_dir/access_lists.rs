@@ -1,4 +1,4 @@
-//! The file with the inherited guards of a process, so that it has them after a restart, also while no member answers.
+//! The file with a process's inherited access lists, which apply after a restart even while no member answers.
 
 use std::path::Path;
 use std::{fs, io};

@@ -45,7 +45,7 @@ struct GuardedProcess<'a> {
     is_proxy: bool,
 }
 
-/// A guard, and the name of the member that has it.
+/// An access list, and the name of the member that has the list.
 type MemberGuard<'a> = (&'a Guard, &'a str);
 
 pub fn check(cluster_view: &ClusterView<'_>, found: &mut HealthFindings) {

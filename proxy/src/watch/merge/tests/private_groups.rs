@@ -11,7 +11,7 @@ fn resume_from(script: &mut Script, id: u64, start: i64, room: usize) -> Arc<Cli
     client
 }
 
-/// Follows the only piece that needs a place, which must continue `after` this revision. Returns the follow's id.
+/// Follows the only piece that has to be located, which must continue `after` this revision. Returns the follow's id.
 fn join(script: &mut Script, after: i64) -> u64 {
     let (piece, range, _) = script.locate();
     let follow = script.put(piece, &range, &[(1, "a", S1)]).remove(0);
