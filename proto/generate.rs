@@ -62,6 +62,7 @@ pub fn braid_builder(proto_crate: &str) -> tonic_prost_build::Builder {
     let builder = builder()
         .boxed(".braid.RegionResponse.phases")
         .boxed(".braid.DecideRequest.last_agent")
+        .boxed(".braid.RestoreRequest.keys")
         .boxed(".braid.HashRequest.audit")
         .boxed(".braid.HashedPiece.audit");
     ETCD_PACKAGES.into_iter().fold(builder, |builder, package| {

@@ -16,6 +16,8 @@
 //! that ends it often causes that. So before the first key is sent, placement always stores that a restore is unfinished. Until it is
 //! complete, the cluster is closed (`crate::context::closed`), and `/health` rejects clients.
 //!
+//! A full backup arrives as compressed blocks instead, which a proxy passes to one region without reading them (`put_blocks`).
+//!
 //! A restore, a standby and a migration all do this in many calls, with a checkpoint in placement (`resumable`), which lets them compact
 //! on the way and count the keys at the end.
 
@@ -25,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_auth::RequiredPermissions;
+use braid_common::backup_blocks::BLOCK_BYTES_MAX;
 use braid_common::pool::explain;
 use braid_control::audit::Audited;
 use braid_control::loss;
@@ -45,8 +48,8 @@ use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::{
-    CompactRequest, GrantLeaseRequest, LeaseRange, RestoreRequest, RestoredChange, RestoredTxn, region_request,
-    region_response,
+    BackupKeys, BackupPosition, CompactRequest, GrantLeaseRequest, LeaseRange, RestoreRequest, RestoredChange,
+    RestoredTxn, region_request, region_response,
 };
 use braid_store_client::read_revision::placement_unavailable;
 use braid_store_client::regions::{CallError, RegionCall};
@@ -90,7 +93,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Placement does not enable authentication until a server that has stopped was unresponsive for ten seconds. The restore waits for longer.
 const SILENT: Duration = Duration::from_secs(15);
 /// Maximum size of a part. That is several times the usual size, because a single value may be large.
-pub const PART_BYTES_MAX: usize = braid_proto::validate::REQUEST_BYTES_MAX + (1 << 20);
+pub const PART_BYTES_MAX: usize = BLOCK_BYTES_MAX;
 /// Leases that are granted in parallel.
 const LEASES_AT_ONCE: usize = 64;
 /// Time between two restores that users other than root report, so that they cannot flood the log.
@@ -159,8 +162,8 @@ impl Restoration for RestoreService {
     ) -> Result<Response<LoadRestoreResponse>, Status> {
         let callers = if resumable::adds_data(request.get_ref()) { Callers::Any } else { Callers::WithSecret };
         let (secret, request) = self.authorize(request, callers).await?;
-        Box::pin(resumable::load(&self.context, &secret, request)).await?;
-        Ok(Response::new(LoadRestoreResponse {}))
+        let position = Box::pin(resumable::load(&self.context, &secret, request)).await?;
+        Ok(Response::new(LoadRestoreResponse { position }))
     }
 
     async fn get_restore(&self, request: Request<GetRestoreRequest>) -> Result<Response<GetRestoreResponse>, Status> {
@@ -272,6 +275,8 @@ struct SentPart {
     queue: Bytes,
     /// The load, if the region no longer has all of these keys.
     left: Option<RestoreBatch>,
+    /// The region's response to blocks.
+    position: Option<BackupPosition>,
 }
 
 impl<'s> RestoreSession<'s> {
@@ -310,14 +315,14 @@ impl<'s> RestoreSession<'s> {
     fn send(&mut self) {
         while let Some(ReadyRestoreBatch { queue, load }) = self.queues.next() {
             let RestoreBatch { txns, by_key, once_more } = load;
-            let request = RestoreRequest { txns, again: true, by_key, once_more };
+            let request = RestoreRequest { txns, again: true, by_key, once_more, keys: None };
             self.in_flight.spawn(put_in(Arc::clone(&self.context.regions), queue, request));
         }
     }
 
     /// Continues after a region has responded.
     async fn on_part_sent(&mut self, sent: Result<Result<SentPart, Status>, JoinError>) -> Result<(), Status> {
-        let SentPart { queue, left } = sent.map_err(|error| Status::internal(format!("braid: {error}")))??;
+        let SentPart { queue, left, .. } = sent.map_err(|error| Status::internal(format!("braid: {error}")))??;
         let mut anew = Vec::new();
         match left {
             None => self.queues.done(queue),
@@ -497,13 +502,23 @@ async fn skip_to(numbers: &RevisionClient, revision: i64) -> Result<(), Status> 
     }
 }
 
+/// Sends blocks to the region that has their first key.
+async fn put_blocks(context: &ProxyContext, keys: BackupKeys) -> Result<BackupPosition, Status> {
+    let request = RestoreRequest { keys: Some(Box::new(keys)), by_key: true, ..RestoreRequest::default() };
+    let sent = put_in(Arc::clone(&context.regions), Bytes::new(), request).await?;
+    sent.position.ok_or_else(|| Status::failed_precondition("braid: the store cannot take these blocks of a backup"))
+}
+
 /// Sends one part to a region. Retries if the outcome is unknown because the region's leader has changed. An earlier call may have
 /// sent some of it.
 async fn put_in(regions: Arc<RegionClient>, queue: Bytes, request: RestoreRequest) -> Result<SentPart, Status> {
     let keys =
         || request.txns.iter().flat_map(|txn| &txn.changes).filter_map(|change| change.kv.as_ref()).map(|kv| &kv.key);
-    let Some(anchor) = keys().min().cloned() else { return Ok(SentPart { queue, left: None }) };
-    let last = keys().max().cloned().unwrap_or_default();
+    let start = request.keys.as_ref().map(|keys| user_key(&keys.start));
+    let Some(anchor) = start.or_else(|| keys().min().cloned()) else {
+        return Ok(SentPart { queue, left: None, position: None });
+    };
+    let last = keys().max().unwrap_or(&anchor).clone();
     let within = |range: &KeyRange| range.contains(&anchor) && range.contains(&last);
     let mut op = region_request::Op::Restore(request);
     let mut attempt = 1;
@@ -512,7 +527,9 @@ async fn put_in(regions: Arc<RegionClient>, queue: Bytes, request: RestoreReques
         let asked = regions.call(region_call, step().reporting_lost_regions()).await;
         let region_request::Op::Restore(request) = &mut op else { unreachable!("built above") };
         match asked {
-            Ok(region_response::Result::Restore(_)) => return Ok(SentPart { queue, left: None }),
+            Ok(region_response::Result::Restore(done)) => {
+                return Ok(SentPart { queue, left: None, position: done.position });
+            }
             // Files can be ingested only where there are no keys. Otherwise the region adds what it lacks, change by change.
             Ok(region_response::Result::Error(error))
                 if request.by_key && !request.once_more && error.message.starts_with(NOT_RESTORED) =>
@@ -524,7 +541,7 @@ async fn put_in(regions: Arc<RegionClient>, queue: Bytes, request: RestoreReques
                 tracing::debug!("a region was split during the restore");
                 let RestoreRequest { txns, by_key, once_more, .. } = std::mem::take(request);
                 let left = RestoreBatch { txns, by_key, once_more };
-                return Ok(SentPart { queue, left: Some(left) });
+                return Ok(SentPart { queue, left: Some(left), position: None });
             }
             Err(CallError::Failed(status)) if is_unknown(&status) && attempt < ATTEMPTS => {
                 tracing::info!(why = explain(&status), attempt, "resending part of a backup");
@@ -652,7 +669,7 @@ mod tests {
                     why: "it leads no more".to_owned(),
                     ..Default::default()
                 })),
-                _ if self.halves.is_empty() => region_response::Result::Restore(RestoreResponse {}),
+                _ if self.halves.is_empty() => region_response::Result::Restore(RestoreResponse::default()),
                 _ => refuse(refusal::Reason::EpochMismatch(EpochMismatch { current: self.halves.clone() })),
             };
             Box::pin(std::future::ready(RegionResponse { result: Some(result), phases: None }))

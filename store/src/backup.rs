@@ -6,16 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_common::backup_blocks::pack;
 use braid_common::backup_versions::visible;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{
-    BackupBlock, BackupBlockTxns, KeyVersion, RegionEpoch, RegionResponse, RestoredTxn, VersionsRequest,
-    VersionsResponse, region_response,
-};
+use braid_proto::pb::{RegionEpoch, RegionResponse, VersionsRequest, VersionsResponse, region_response};
 use braid_store_client::RequestContext;
 use braid_store_core::view::Damaged;
-use prost::Message as _;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -33,7 +30,6 @@ const PAGE_ROWS: usize = 65_536;
 const PAGE_BYTES: usize = 256 << 10;
 /// The same for a block, which request threads only pass on.
 const BLOCK_BYTES: usize = 1 << 20;
-const ZSTD_LEVEL: i32 = 1;
 
 static PAGES: Semaphore = Semaphore::const_new(PAGES_MAX);
 
@@ -60,7 +56,8 @@ pub async fn serve(
             return snapshot.versions(range, before, revision, PAGE_ROWS, PAGE_BYTES);
         };
         let mut page = snapshot.versions(range, before, revision, PAGE_ROWS, BLOCK_BYTES)?;
-        page.block = compress(std::mem::take(&mut page.versions), compacted);
+        page.block =
+            pack(std::mem::take(&mut page.versions).into_iter().filter_map(|version| visible(version, compacted)));
         Ok(page)
     });
     match page.await {
@@ -71,20 +68,6 @@ pub async fn serve(
         }
         Err(rejected) => *rejected,
     }
-}
-
-/// Encodes `versions` as a backup stores them, so that they cross the network compressed. `None`: the backup needs none of them.
-fn compress(versions: Vec<KeyVersion>, compacted: i64) -> Option<BackupBlock> {
-    let mut part = BackupBlockTxns::default();
-    for (revision, change) in versions.into_iter().filter_map(|version| visible(version, compacted)) {
-        match part.txns.last_mut().filter(|txn| txn.revision == revision) {
-            Some(txn) => txn.changes.push(change),
-            None => part.txns.push(RestoredTxn { revision, changes: vec![change] }),
-        }
-    }
-    let encoded = Some(part.encode_to_vec()).filter(|encoded| !encoded.is_empty())?;
-    let compressed = zstd::bulk::compress(&encoded, ZSTD_LEVEL).expect("zstd fails only without memory");
-    Some(BackupBlock { compressed: compressed.into(), uncompressed_bytes: encoded.len() as u32 })
 }
 
 fn page_response(page: VersionsResponse) -> RegionResponse {

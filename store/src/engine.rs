@@ -73,7 +73,7 @@ pub use events::{
 };
 pub use file_cuts::RegionBorders;
 pub use hash::HashError;
-pub use ingest::build_ingest_rows;
+pub use ingest::{build_ingest_rows, build_rows};
 pub use key::{ATTACHED, CountsPart, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};
 pub use lease_index::{build_lease_index, delete_lease_index, is_indexed};
 pub use lease_pages::LeasePages;

@@ -89,6 +89,8 @@ pub struct RegionPeer {
     hooks: <Self as RegionHooks>::PerRegion,
     /// Tells the caller that is waiting for a barrier whether it stands.
     drained: Mutex<Option<oneshot::Sender<bool>>>,
+    /// Held while the entry for blocks of a backup is in flight. The pipeline would refuse a second one, whose files would be made again.
+    pub restore_turn: Arc<tokio::sync::Mutex<()>>,
     load: LoadRecorder,
     /// Whether it is on the list of regions that may have something to report.
     report_due: AtomicBool,
@@ -137,6 +139,7 @@ impl RegionPeer {
             context,
             hooks: Default::default(),
             drained: Mutex::new(None),
+            restore_turn: Arc::default(),
             load: LoadRecorder::default(),
             report_due: AtomicBool::new(false),
             ticks: AtomicBool::new(false),

@@ -1,10 +1,11 @@
 //! Restores what a backup has for a region of an empty cluster: keys with their whole history as files of rows
-//! ([`crate::engine::build_ingest_rows`]), everything else as transactions ([`Command::Restore`]).
+//! ([`crate::engine::build_rows`]), everything else as transactions ([`Command::Restore`]). A full backup arrives as its `blocks`.
 //!
 //! Restored revisions are lower than all that the sequencer will assign next. A watch would miss them, so there must be none. Reads may
 //! have been told that there is nothing up to a higher revision: every change of placement's leader raises the newest one, also in an empty
 //! cluster. That does no harm, because the cluster continues above all revisions that were read before (`braid_proxy::restore`).
 
+mod blocks;
 pub mod used_leases;
 
 use std::collections::BTreeMap;
@@ -29,13 +30,16 @@ pub fn serve(
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> BoxFuture<RegionResponse> {
+    if let Some(keys) = request.keys {
+        return Box::pin(blocks::serve(region, keys, request.once_more, epoch, timeout));
+    }
     // Rows can be loaded only where there are no keys yet. If the request is repeated, its keys may already be there.
     // Only a leader makes the files.
-    if request.by_key && !request.once_more && region.with_pipeline(|pipeline, _| pipeline.leading()).is_some() {
+    if request.by_key && !request.once_more && region.leads() {
         return load(region, request, epoch, timeout);
     }
     if request.by_key {
-        by_revision(&mut request);
+        request = by_revision(request.txns);
     }
     let first = request.txns.first().map_or(0, |txn| txn.revision);
     // A very large transaction comes in several parts.
@@ -46,11 +50,26 @@ pub fn serve(
     // The region looks for changes that it already has only if there can be any.
     request.again &= region.data().frontier() >= first;
     let span_ok = holds_all(&region, &request);
-    let turn = region.context().flow.admit(timeout, || request.encoded_len());
-    throttled(region, turn, move |region, reply| region.submit(Command::Restore(request), epoch, span_ok, reply))
+    submit(region, Command::Restore(request), epoch, span_ok, timeout)
 }
 
-/// Serves a request whose keys were never here: converts them to rows first.
+fn submit(
+    region: Arc<RegionPeer>,
+    command: Command,
+    epoch: RegionEpoch,
+    span_ok: bool,
+    timeout: Duration,
+) -> BoxFuture<RegionResponse> {
+    let turn = region.context().flow.admit(timeout, || match &command {
+        Command::Load(rows) => rows.encoded_len(),
+        Command::Restore(request) => request.encoded_len(),
+        _ => 0,
+    });
+    throttled(region, turn, move |region, reply| region.submit(command, epoch, span_ok, reply))
+}
+
+/// Serves a request whose keys were never here: converts them to rows first. Proxies check in this way whether a region is blank.
+/// `Gate::Since0_8`: before, full backups arrive like this too.
 fn load(
     region: Arc<RegionPeer>,
     request: RestoreRequest,
@@ -62,32 +81,27 @@ fn load(
         return rejected;
     }
     let span_ok = holds_all(&region, &request);
-    let turn = region.context().flow.admit(timeout, || request.encoded_len());
     Box::pin(async move {
         let db = region.data().database();
         let made = world::off_thread(move || build_ingest_rows(&db, &request.txns)).await;
         match made.map_err(|error| error.to_string()).flatten() {
-            Ok(rows) => {
-                let submit =
-                    move |region: &RegionPeer, reply| region.submit(Command::Load(rows), epoch, span_ok, reply);
-                throttled(region, turn, submit).await
-            }
+            Ok(rows) => submit(region, Command::Load(rows), epoch, span_ok, timeout).await,
             Err(why) => restore_error(format!("{NOT_RESTORED}{why}")),
         }
     })
 }
 
 /// Sorts the changes by revision instead, for keys that cannot be loaded as rows.
-fn by_revision(request: &mut RestoreRequest) {
+fn by_revision(by_key: Vec<RestoredTxn>) -> RestoreRequest {
     let mut txns = BTreeMap::<i64, RestoredTxn>::new();
-    for RestoredTxn { revision, changes } in std::mem::take(&mut request.txns) {
+    for RestoredTxn { revision, changes } in by_key {
         let txn = txns.entry(revision).or_insert_with(|| RestoredTxn { revision, changes: Vec::new() });
         txn.changes.extend(changes);
     }
     for txn in txns.values_mut() {
         txn.changes.sort_by_key(|change| change.sub);
     }
-    *request = RestoreRequest { txns: txns.into_values().collect(), again: true, ..RestoreRequest::default() };
+    RestoreRequest { txns: txns.into_values().collect(), again: true, ..RestoreRequest::default() }
 }
 
 fn holds_all(region: &RegionPeer, request: &RestoreRequest) -> bool {
@@ -159,8 +173,7 @@ mod tests {
             RestoredTxn { revision, changes: vec![RestoredChange { kv, sub, deleted: false }] }
         };
         let txns = vec![txn(3, "a", 1), txn(9, "a", 0), txn(2, "b", 0), txn(3, "b", 0)];
-        let mut request = RestoreRequest { txns, by_key: true, ..RestoreRequest::default() };
-        by_revision(&mut request);
+        let request = by_revision(txns);
         let keys = request.txns.iter().map(|txn| {
             let keys = txn.changes.iter().map(|change| change.kv.as_ref().expect("a key").key[0]).collect::<Vec<_>>();
             (txn.revision, keys)

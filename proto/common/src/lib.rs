@@ -5,6 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+pub mod backup_blocks;
 pub mod backup_versions;
 pub mod budget;
 pub mod chunked_response;

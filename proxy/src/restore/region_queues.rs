@@ -19,8 +19,6 @@ use braid_proto::pb::RestoredTxn;
 use bytes::Bytes;
 use prost::Message as _;
 
-/// Maximum bytes in progress. The command keeps to it.
-const BYTES_MAX: usize = 64 << 20;
 /// Loads are combined up to this size.
 const TOGETHER_MAX: usize = 4 << 20;
 
@@ -29,7 +27,7 @@ const TOGETHER_MAX: usize = 4 << 20;
 pub struct RestoreBatch {
     /// In order.
     pub txns: Vec<RestoredTxn>,
-    /// Whether it is sorted by key, rather than by revision.
+    /// Whether it is sorted by key, rather than by revision. `Gate::Since0_8`: from then on, commands send blocks instead.
     pub by_key: bool,
     /// Whether a region may have received all of it before.
     pub once_more: bool,
@@ -128,9 +126,10 @@ impl RestoreQueues {
     }
 }
 
-/// Maximum bytes in progress with a budget of this size. Loads take as much memory as writes, and get half.
+/// Maximum bytes in progress with a budget of this size. Loads take as much memory as writes, and get half. The command
+/// keeps to it.
 pub fn bytes_max(budget: usize) -> usize {
-    BYTES_MAX.min(budget / WRITE_COPIES / 2)
+    budget / WRITE_COPIES / 2
 }
 
 /// Whether everything in `more` happened after `load`.

@@ -22,7 +22,7 @@ use braid_control::pb::{
 use braid_proto::etcd::etcdserverpb::RangeResponse;
 use braid_proto::frozen_text::WATCHED;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::LeaseRange;
+use braid_proto::pb::{BackupKeys, BackupPosition, LeaseRange};
 use braid_store_client::read_revision::{self, placement_unavailable};
 use tokio::time::sleep;
 use tonic::{Code, Status, Streaming};
@@ -30,7 +30,7 @@ use tonic::{Code, Status, Streaming};
 use super::region_queues::{self, RestoreBatch};
 use super::{
     RestoreSession, WRITTEN, can_end_leases, internal, loaded_keys, must_be_empty, must_be_unwritten, pre_split,
-    skip_to, until_known, users, with_bump,
+    put_blocks, skip_to, until_known, users, with_bump,
 };
 use crate::backup::{step, timeouts};
 use crate::context::ProxyContext;
@@ -82,6 +82,8 @@ pub async fn begin(
         has_secret: !checkpoint.secret_digest.is_empty(),
         progress: checkpoint.progress,
         bytes_in_flight_max: region_queues::bytes_max(context.budget().limit()) as u64,
+        cluster_version: context.placement.cluster_version().to_wire(),
+        stores: context.regions.store_count() as u32,
     })
 }
 
@@ -134,11 +136,12 @@ pub async fn get(context: &ProxyContext, secret: &SecretDigest, is_root: bool) -
     Ok(GetRestoreResponse { checkpoint, is_unfinished, cluster_id, stores_metadata: true })
 }
 
+/// Returns a position if the request has blocks.
 pub async fn load(
     context: &Arc<ProxyContext>,
     secret: &SecretDigest,
     request: LoadRestoreRequest,
-) -> Result<(), Status> {
+) -> Result<Option<BackupPosition>, Status> {
     let stored = bound(authorized(ask_placement(context, None).await?, &request.source, secret)?)?;
     let adds_data = adds_data(&request);
     let progress = request.progress.unwrap_or_default();
@@ -158,7 +161,12 @@ pub async fn load(
     let checkpoint = report_progress(context, reported).await?;
     // The request is late, or from a second command.
     if is_loaded(&checkpoint) {
-        return Ok(());
+        let skip = |keys: BackupKeys| BackupPosition {
+            next_key: keys.start,
+            blocks: keys.blocks.len() as u32,
+            ..Default::default()
+        };
+        return Ok(request.keys.map(skip));
     }
     abort_if_written(context, &checkpoint).await?;
     let mut part = request.part.unwrap_or_default();
@@ -169,9 +177,15 @@ pub async fn load(
         let _restores = context.heartbeater.restores();
         pre_split::split_at_keys(&context.placement, &part.cuts).await;
     }
-    let mut restoring = RestoreSession::new(context);
-    restoring.spread(RestoreBatch { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
-    match restoring.wait_for_delivery().await {
+    let delivered = match request.keys {
+        Some(keys) => put_blocks(context, BackupKeys { after: done, ..keys }).await.map(Some),
+        None => {
+            let mut restoring = RestoreSession::new(context);
+            restoring.spread(RestoreBatch { txns: internal(part.txns), by_key: part.by_key, once_more: false }).await?;
+            restoring.wait_for_delivery().await.map(|()| None)
+        }
+    };
+    match delivered {
         // The watch ends when its proxy hears that the cluster is closed.
         Err(status) if status.message().contains(WATCHED) => Err(Status::unavailable(status.message())),
         delivered => delivered,
@@ -180,7 +194,9 @@ pub async fn load(
 
 /// Whether `request` has keys or metadata, which [`load`] accepts only with the secret.
 pub fn adds_data(request: &LoadRestoreRequest) -> bool {
-    request.metadata.is_some() || request.part.as_ref().is_some_and(|part| *part != RestorePart::default())
+    request.metadata.is_some()
+        || request.keys.is_some()
+        || request.part.as_ref().is_some_and(|part| *part != RestorePart::default())
 }
 
 pub async fn compact(

@@ -141,6 +141,11 @@ impl RegionClient {
         Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled })
     }
 
+    /// How many stores placement has named so far.
+    pub fn store_count(&self) -> usize {
+        self.stores.addresses().len()
+    }
+
     /// The memory for requests. It is kept here because the proxy and the stores of a process share this client.
     pub fn budget(&self) -> &MemoryBudget {
         &self.stores.budget

@@ -14,6 +14,7 @@ pub const INDEX_BYTES_MAX: u64 = 8 << 20;
 
 impl DB {
     /// Makes a file of rows for [`Self::ingest_sst`], of this or another database of the same kind. `write` adds the rows, in order.
+    /// Without rows, the result is empty.
     ///
     /// # Errors
     /// `write` has failed, or the file cannot be made.
@@ -49,9 +50,9 @@ impl DB {
             }
             None => Encoder::Memory(Vec::new()),
         };
-        let mut writer = TableWriter { encoder, index: IndexSize::default(), send: &mut send };
+        let mut writer = TableWriter { encoder, index: IndexSize::default(), has_rows: false, send: &mut send };
         write(&mut writer)?;
-        writer.finish()
+        if writer.has_rows { writer.finish() } else { Ok(()) }
     }
 }
 
@@ -59,6 +60,7 @@ impl DB {
 pub struct TableWriter<'a> {
     encoder: Encoder<'a>,
     index: IndexSize,
+    has_rows: bool,
     send: &'a mut dyn FnMut(Vec<u8>) -> Result<(), String>,
 }
 
@@ -75,6 +77,7 @@ impl TableWriter<'_> {
     /// # Errors
     /// If it cannot be written or sent, or is out of order.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+        self.has_rows = true;
         match &mut self.encoder {
             Encoder::Disk { table, buffer, sent_at } => {
                 table.put(key, value).map_err(|error| error.to_string())?;
@@ -91,9 +94,14 @@ impl TableWriter<'_> {
 
     /// Whether the file has reached `bytes_max`, or its index [`INDEX_BYTES_MAX`].
     pub fn is_full(&self, bytes_max: u64) -> bool {
+        self.bytes() >= bytes_max || self.index.is_full()
+    }
+
+    /// The size of the file so far.
+    pub fn bytes(&self) -> u64 {
         match &self.encoder {
-            Encoder::Disk { table, .. } => table.file_size() >= bytes_max || self.index.is_full(),
-            Encoder::Memory(bytes) => bytes.len() as u64 >= bytes_max,
+            Encoder::Disk { table, .. } => table.file_size(),
+            Encoder::Memory(bytes) => bytes.len() as u64,
         }
     }
 

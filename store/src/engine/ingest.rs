@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - Nothing goes through memtables, and no compaction has to sort it, because no row is where there was one before.
-//!   The files are small, and are merged afterwards (`disk::reclaim`).
+//!   Files that are small are merged afterwards (`disk::reclaim`).
 //! - The entry brings the key counts, so no replica scans the rows.
 //! - No events are written. The events mark says so, and watches find the events through keys and versions ([`super::events`]).
 //! - After a crash on the way, the apply state says that the entry is not applied. It is applied again, and writes the same rows to the
@@ -18,10 +18,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use braid_common::backup_blocks::{CHANGE_BYTES, RevisionedChange, key_of};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{LoadedBucket, LoadedFile, LoadedRows, RestoredChange, RestoredTxn};
-use braid_rows::{DB, TableWriter, WriteBatch, WriteOptions};
+use braid_proto::pb::{LoadedBucket, LoadedFile, LoadedRows, RestoredTxn};
+use braid_rows::{DB, WriteBatch, WriteOptions};
 use braid_store_core::buckets::{Buckets, BucketsBuilder};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
@@ -33,126 +34,105 @@ use super::recent_changes::RecentChanges;
 use super::region::{PublishedState, RegionData, has_rows};
 use super::scan::EngineReader;
 
-/// A change and its revision.
-type ChangeAt<'t> = (i64, &'t RestoredChange);
-
 /// Creates the rows of `txns`, which are sorted by key, and within each key as they happened.
 ///
 /// # Errors
-/// The changes contradict each other, or the files cannot be written. The text is for people.
+/// As in [`build_rows`].
 pub fn build_ingest_rows(db: &DB, txns: &[RestoredTxn]) -> Result<LoadedRows, String> {
-    let changes: Vec<ChangeAt<'_>> =
-        txns.iter().flat_map(|txn| txn.changes.iter().map(|change| (txn.revision, change))).collect();
-    let keys: Vec<&[ChangeAt<'_>]> = changes.chunk_by(|(_, one), (_, next)| key_of(one) == key_of(next)).collect();
-    check(&keys)?;
-    let mut rows = LoadedRows {
-        oldest: txns.iter().map(|txn| txn.revision).min().unwrap_or_default(),
-        newest: txns.iter().map(|txn| txn.revision).max().unwrap_or_default(),
-        first: keys.first().map(|past| key_of(past[0].1).clone()).unwrap_or_default(),
-        last: keys.last().map(|past| key_of(past[0].1).clone()).unwrap_or_default(),
-        ..LoadedRows::default()
-    };
-    let mut counts = BucketsBuilder::default();
-    for KeyValue { key, lease, .. } in keys.iter().filter_map(|past| live(past)?.1.kv.as_ref()) {
-        counts.push(key);
-        if *lease != 0 {
-            let mut row = Vec::new();
-            key::attached_key(&mut row, *lease, key);
-            rows.attached.push(row.into());
+    let changes: Vec<RevisionedChange> =
+        txns.iter().flat_map(|txn| txn.changes.iter().map(|change| (txn.revision, change.clone()))).collect();
+    let mut keys = changes.chunk_by(|(_, one), (_, next)| key_of(one) == key_of(next));
+    build_rows(db, |_| Ok(keys.next().map(<[_]>::to_vec)))
+}
+
+/// Creates the rows of the keys that `next_key` returns in order, each with its changes as they happened. `next_key` is told the size of the
+/// rows so far, or `usize::MAX` if their file's index is full.
+///
+/// # Errors
+/// `next_key` has failed, the changes contradict each other, or the files cannot be written. The text is for people.
+pub fn build_rows(
+    db: &DB,
+    mut next_key: impl FnMut(usize) -> Result<Option<Vec<RevisionedChange>>, String>,
+) -> Result<LoadedRows, String> {
+    let (mut rows, mut counts) = (LoadedRows::default(), BucketsBuilder::default());
+    // The rows of history wait until the file of live records is complete. They count uncompressed, as do the rows of leases.
+    let (mut history, mut other_bytes, mut value) = (Vec::new(), 0, Vec::new());
+    let latest = db.build_sst(&file_options(LATEST), |file| {
+        while let Some(past) =
+            next_key(if file.is_full(u64::MAX) { usize::MAX } else { file.bytes() as usize + other_bytes })?
+        {
+            let (Some((oldest, _)), Some(newest)) = (past.first(), past.last()) else { continue };
+            let key = key_of(&newest.1);
+            if rows.newest == 0 {
+                (rows.first, rows.oldest) = (key.clone(), *oldest);
+            } else if *key <= rows.last {
+                return Err(format!("{key:?} comes after {:?}", rows.last));
+            }
+            check(&past)?;
+            (rows.last, rows.oldest, rows.newest) = (key.clone(), rows.oldest.min(*oldest), rows.newest.max(newest.0));
+            for pair in past.windows(2).rev().filter(|pair| !pair[0].1.deleted) {
+                let (row, value) = history_row(&pair[0], &pair[1]);
+                other_bytes += CHANGE_BYTES + row.len() + value.len();
+                history.push((row, value));
+            }
+            let Some(kv) = newest.1.kv.as_ref().filter(|_| !newest.1.deleted) else { continue };
+            counts.push(key);
+            if kv.lease != 0 {
+                let mut row = Vec::new();
+                key::attached_key(&mut row, kv.lease, key);
+                other_bytes += size_of::<Bytes>() + row.len();
+                rows.attached.push(row.into());
+            }
+            value.clear();
+            put_varint(&mut value, u64::from(newest.1.sub));
+            record_of(newest).encode(&mut value);
+            file.put(key, &value)?;
         }
-    }
+        Ok(())
+    })?;
+    let history =
+        db.build_sst(&file_options(HISTORY), |file| history.iter().try_for_each(|(row, value)| file.put(row, value)))?;
+    let files = [(LATEST, latest), (HISTORY, history)].into_iter().filter(|(_, file)| !file.is_empty());
+    rows.files = files.map(|(family, file)| LoadedFile { family: family.to_owned(), file: file.into() }).collect();
     rows.buckets = counts.finish().parts().map(|(start, keys)| LoadedBucket { start: start.clone(), keys }).collect();
-    if keys.iter().any(|past| live(past).is_some()) {
-        rows.files.push(file_of(db, LATEST, |file| write_live(file, &keys))?);
-    }
-    if keys.iter().any(|past| superseded(past).next().is_some()) {
-        let write = |file: &mut TableWriter<'_>| keys.iter().try_for_each(|past| write_past(file, past));
-        rows.files.push(file_of(db, HISTORY, write)?);
-    }
     Ok(rows)
 }
 
-fn file_of(
-    db: &DB,
-    family: &str,
-    write: impl FnOnce(&mut TableWriter<'_>) -> Result<(), String>,
-) -> Result<LoadedFile, String> {
-    let file = db.build_sst(&file_options(family), write)?;
-    Ok(LoadedFile { family: family.to_owned(), file: file.into() })
-}
-
-fn key_of(change: &RestoredChange) -> &Bytes {
-    static NONE: Bytes = Bytes::new();
-    change.kv.as_ref().map_or(&NONE, |kv| &kv.key)
-}
-
-/// Checks the data once more, because it comes from a backup: rows that cannot be read would stop every replica.
-fn check(keys: &[&[ChangeAt<'_>]]) -> Result<(), String> {
-    if let Some(pair) = keys.windows(2).find(|pair| key_of(pair[0][0].1) >= key_of(pair[1][0].1)) {
-        return Err(format!("{:?} comes after {:?}", key_of(pair[1][0].1), key_of(pair[0][0].1)));
-    }
-    for past in keys {
-        // A transaction can change a key twice: delete everything and put it anew, or put it and delete it again.
-        let mut before = (0, u32::MAX);
-        for (revision, change) in *past {
-            let is_sound = change.deleted
-                || change
-                    .kv
-                    .as_ref()
-                    .is_some_and(|kv| 0 < kv.create_revision && kv.create_revision <= *revision && kv.version > 0);
-            if !is_sound || (*revision, change.sub) <= before {
-                return Err(format!("{:?} at @{revision} does not follow @{}", key_of(change), before.0));
-            }
-            before = (*revision, change.sub);
+/// Checks the changes of a key once more, because they come from a backup: rows that cannot be read would stop every replica.
+fn check(past: &[RevisionedChange]) -> Result<(), String> {
+    // A transaction can change a key twice: delete everything and put it anew, or put it and delete it again.
+    let mut before = (0, u32::MAX);
+    for (revision, change) in past {
+        let is_sound = change.deleted
+            || change
+                .kv
+                .as_ref()
+                .is_some_and(|kv| 0 < kv.create_revision && kv.create_revision <= *revision && kv.version > 0);
+        if !is_sound || (*revision, change.sub) <= before {
+            return Err(format!("{:?} at @{revision} does not follow @{}", key_of(change), before.0));
         }
+        before = (*revision, change.sub);
     }
     Ok(())
 }
 
-/// The last put of a key, if the key is live.
-fn live<'t>(past: &[ChangeAt<'t>]) -> Option<ChangeAt<'t>> {
-    past.last().copied().filter(|(_, change)| !change.deleted)
-}
-
-/// The earlier puts, newest first, each with the change that superseded it.
-fn superseded<'t>(past: &[ChangeAt<'t>]) -> impl Iterator<Item = (ChangeAt<'t>, ChangeAt<'t>)> {
-    past.windows(2).rev().map(|pair| (pair[0], pair[1])).filter(|((_, put), _)| !put.deleted)
-}
-
-fn record_of((revision, change): ChangeAt<'_>) -> Record {
+fn record_of((revision, change): &RevisionedChange) -> Record {
     let KeyValue { create_revision, version, lease, value, .. } = change.kv.clone().unwrap_or_default();
-    Record { create_revision, mod_revision: revision, version, lease, value }
+    Record { create_revision, mod_revision: *revision, version, lease, value }
 }
 
-/// Writes the records of the live keys.
-fn write_live(file: &mut TableWriter<'_>, keys: &[&[ChangeAt<'_>]]) -> Result<(), String> {
-    let mut value = Vec::new();
-    for newest in keys.iter().filter_map(|past| live(past)) {
-        value.clear();
-        put_varint(&mut value, u64::from(newest.1.sub));
-        record_of(newest).encode(&mut value);
-        file.put(key_of(newest.1), &value)?;
-    }
-    Ok(())
-}
-
-/// Writes the superseded versions of a key, newest first.
-fn write_past(file: &mut TableWriter<'_>, past: &[ChangeAt<'_>]) -> Result<(), String> {
+/// The key and value of the row for the put `made`, which the change `by` has superseded.
+fn history_row(made: &RevisionedChange, (ended, by): &RevisionedChange) -> (Vec<u8>, Vec<u8>) {
     let (mut row, mut value) = (Vec::new(), Vec::new());
-    for (made, (ended, by)) in superseded(past) {
-        row.clear();
-        value.clear();
-        key::history_key(&mut row, key_of(made.1), made.0, made.1.sub);
-        put_varint(&mut value, ended as u64);
-        put_varint(&mut value, u64::from(by.sub));
-        record_of(made).encode(&mut value);
-        file.put(&row, &value)?;
-    }
-    Ok(())
+    key::history_key(&mut row, key_of(&made.1), made.0, made.1.sub);
+    put_varint(&mut value, *ended as u64);
+    put_varint(&mut value, u64::from(by.sub));
+    record_of(made).encode(&mut value);
+    (row, value)
 }
 
 impl RegionData {
-    /// Takes in what [`build_ingest_rows`] has created. Can be repeated.
+    /// Takes in what [`build_rows`] has created. Can be repeated.
     ///
     /// # Errors
     /// It cannot be read or written. The caller must not continue with the log.
@@ -224,7 +204,10 @@ impl RegionData {
     }
 
     /// Whether `range` has neither live keys nor history.
-    pub(super) fn has_nothing_in(&self, range: &KeyRange) -> Result<bool, Damaged> {
+    ///
+    /// # Errors
+    /// The rows cannot be read.
+    pub fn has_nothing_in(&self, range: &KeyRange) -> Result<bool, Damaged> {
         self.check_undamaged()?;
         has_rows(&self.db, range).map(|any| !any)
     }

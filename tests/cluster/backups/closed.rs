@@ -174,8 +174,13 @@ async fn standby_is_promoted_from_what_it_has_stored_after_a_restart() {
     let content = Some(MetadataContent { part, ..MetadataContent::default() });
     let metadata = Some(StandbyMetadata { revision: 5, time: 1, digest: "d".into(), content });
     let progress = Some(RestoreProgress { revision: 5, sent: 5, keys: Some(1), ..RestoreProgress::default() });
-    let store =
-        LoadRestoreRequest { source: SOURCE.to_owned(), part: None, progress: progress.clone(), metadata, root: None };
+    let store = LoadRestoreRequest {
+        source: SOURCE.to_owned(),
+        part: None,
+        progress: progress.clone(),
+        metadata,
+        ..Default::default()
+    };
     restore.load_restore(store).await.expect("it is stored");
 
     cluster.process("dev").kill().expect("it can be killed");

@@ -181,12 +181,12 @@ fn failing_endpoint(url: &str, bytes_max: u64) -> (String, JoinHandle<u64>) {
 #[test]
 fn restore_resumes_after_restarts_of_the_command_and_the_server() {
     let old = TestCluster::dev(&[]);
-    let (server, dest, value) = (Etcdctl::of(&old), old.path("backups"), "v".repeat(MB as usize));
+    let (server, dest) = (Etcdctl::of(&old), old.path("backups"));
     let lease = server.lines(&["lease", "grant", "3600"])[0].split(' ').nth(1).expect("its id").to_owned();
     let mut hashes = Vec::new();
-    // A full backup of 36 MB, and an incremental one of 20 MB.
-    for (keys, leased) in [(36, "a"), (20, "z")] {
-        (0..keys).for_each(|key| _ = server.lines_with(&["put", &format!("k{:02}", key / 2)], &value));
+    // A full backup of 3.6 MB, which is sent compressed, and an incremental one of 20 MB.
+    for (keys, leased, bytes) in [(36, "a", 100_000), (20, "z", MB as usize)] {
+        (0..keys).for_each(|key| _ = server.lines_with(&["put", &format!("k{:02}", key / 2)], &noise(key, bytes)));
         server.lines(&["del", "k03"]);
         server.lines(&["put", leased, "1", "--lease", &lease]);
         hashes.push((server.revision_of(leased), hash_at(&server, 0)));
@@ -197,7 +197,7 @@ fn restore_resumes_after_restarts_of_the_command_and_the_server() {
     let (server, url) = (Etcdctl::of(&new), new.endpoints[0].clone());
     let restore = ["restore", &dest, "--bump-revision", "0", "--endpoints"];
     // The first run ends in the full backup, and the second one in the increment.
-    for bytes_max in [25 * MB, 38 * MB] {
+    for bytes_max in [3 * MB, 20 * MB] {
         let (endpoint, relay) = failing_endpoint(&url, bytes_max);
         let mut interrupted = start(&new, &[&restore[..], &[&endpoint]].concat());
         assert_eq!(relay.join().expect("it ends"), bytes_max, "{}", interrupted.log_tail(20));
@@ -225,6 +225,51 @@ fn restore_resumes_after_restarts_of_the_command_and_the_server() {
     assert!(says(command(&restore).arg(&url)).contains("was restored already"));
     let (done, output) = command_outcome(command(&restore).args([&url, "--revision", "5"]));
     assert!(!done && output.contains("this cluster is in use"), "{output}");
+}
+
+#[test]
+fn restore_sends_a_full_backup_without_decompressing_it() {
+    let old = TestCluster::dev(&[]);
+    let (server, dest, value) = (Etcdctl::of(&old), old.path("backups"), "v".repeat(MB as usize));
+    (0..12).for_each(|key| _ = server.lines_with(&["put", &format!("k{key:02}")], &value));
+    says(&mut command(&["backup", "create", &dest, "--endpoints", &old.endpoints[0]]));
+
+    let new = TestCluster::dev(&["--initial-split-keys", "k03,k03x,k08"]);
+    let (endpoint, relay) = failing_endpoint(&new.endpoints[0], 100 * MB);
+    says(&mut command(&["restore", &dest, "--endpoints", &endpoint]));
+    let sent = relay.join().expect("it ends");
+    assert!(sent < MB, "{sent} bytes");
+    assert_eq!(hash_at(&Etcdctl::of(&new), 0), hash_at(&server, 0));
+}
+
+#[test]
+fn restore_writes_large_files_and_a_history_that_exceeds_a_request() {
+    let old = TestCluster::dev(&[]);
+    let (server, dest) = (Etcdctl::of(&old), old.path("backups"));
+    let (mut keys, mut hashes) = ((0..24).map(|key| format!("a{key:02}")).collect::<Vec<_>>(), Vec::new());
+    keys.extend(["long"; 30].into_iter().chain(["z"]).map(str::to_owned));
+    for (number, key) in (0..).zip(&keys) {
+        server.lines_with(&["put", key], &noise(number, MB as usize));
+        if number % 9 == 0 {
+            hashes.push((server.revision_of(key), hash_at(&server, 0)));
+        }
+    }
+    says(&mut command(&["backup", "create", &dest, "--endpoints", &old.endpoints[0]]));
+
+    for keeps_history in [true, false] {
+        let new = TestCluster::dev(&["--request-memory-bytes", "1GiB"]);
+        let bump = if keeps_history { "0" } else { "10" };
+        says(&mut command(&["restore", &dest, "--bump-revision", bump, "--endpoints", &new.endpoints[0]]));
+        let restored = Etcdctl::of(&new);
+        assert_eq!(hash_at(&restored, 0), hash_at(&server, 0));
+        for (revision, hash) in hashes.iter().filter(|_| keeps_history) {
+            assert_eq!(hash_at(&restored, *revision), *hash, "@{revision}");
+        }
+        let tables =
+            files(&new.path("")).into_iter().filter(|file| Path::new(file).extension() == Some("sst".as_ref()));
+        let sizes: Vec<u64> = tables.filter_map(|file| Some(std::fs::metadata(file).ok()?.len())).collect();
+        assert!(sizes.iter().any(|bytes| *bytes >= 16 << 20), "{sizes:?}");
+    }
 }
 
 #[test]

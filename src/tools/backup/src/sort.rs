@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use braid_archive::block::{ArchiveWriter, FileDigest};
 use braid_archive::merge::ArchiveMerger;
 use braid_archive::order::{ChangeOrder, RevisionedChange};
-use braid_proto::pb::RestoredChange;
+pub use braid_common::backup_blocks::memory_of;
 use braid_world::durable::BulkWriter;
 
 /// Memory for a run, where several sorts run in parallel.
@@ -20,18 +20,12 @@ pub const SNAPSHOT_RUN_BYTES: usize = 192 << 20;
 const RUNS_MERGED_MIN: usize = 32;
 /// Memory per run in a merge: one decoded block of small changes.
 const MERGE_BYTES: usize = 3 << 20;
-/// Memory of a decoded change besides its key and value.
-const CHANGE_BYTES: usize = 192;
 const FAILED: &str = "cannot sort on local disk; set TMPDIR to use another directory";
 
 /// Reading them may block.
 pub type VersionIter = Box<dyn Iterator<Item = Result<RevisionedChange>> + Send>;
 
 type SortedRun = (BufReader<File>, FileDigest);
-
-pub fn memory_of(change: &RestoredChange) -> usize {
-    CHANGE_BYTES + change.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
-}
 
 pub struct Sorter {
     order: ChangeOrder,
@@ -108,6 +102,7 @@ fn merge(runs: Vec<SortedRun>) -> Result<VersionIter> {
 #[cfg(test)]
 mod tests {
     use braid_archive::order::key_of;
+    use braid_common::backup_blocks::CHANGE_BYTES;
     use braid_scripts::rng::TestRng;
 
     use super::*;

@@ -75,7 +75,7 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// Writes the item that `fill` completes. `None`: there is nothing to write.
     fn push_restored(&mut self, to: Option<R>, fill: Option<impl FnOnce(EvaluatedItem<R>) -> EvaluatedItem<R>>) {
-        let response = region_response::Result::Restore(RestoreResponse {});
+        let response = region_response::Result::Restore(RestoreResponse::default());
         match fill {
             Some(fill) => {
                 let seq = self.cross_term.next_seq();

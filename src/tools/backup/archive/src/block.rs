@@ -11,7 +11,7 @@
 use std::io::{self, Read, Write};
 
 use braid_control::pb::RestorePart;
-use braid_proto::pb::{RestoredChange, RestoredTxn};
+use braid_proto::pb::{BackupBlock, RestoredChange, RestoredTxn};
 use bytes::Bytes;
 use prost::Message as _;
 use zstd::bulk::{Compressor, Decompressor};
@@ -194,6 +194,18 @@ impl<R: Read> ArchiveReader<R> {
     /// # Errors
     /// It has changed since it was written, or reading failed.
     pub fn next_part(&mut self) -> Result<Option<RestorePart>, ArchiveReadError> {
+        let at = self.seal.bytes + HEAD as u64;
+        let Some(block) = self.next_block()? else { return Ok(None) };
+        let part = unpack(&mut self.unpacker, &block.compressed, block.uncompressed_bytes as usize);
+        part.map(Some)
+            .ok_or_else(|| ArchiveReadError::Damaged(format!("a block that cannot be decompressed at byte {at}")))
+    }
+
+    /// The same without decompressing it.
+    ///
+    /// # Errors
+    /// It has changed since it was written, or reading failed.
+    pub fn next_block(&mut self) -> Result<Option<BackupBlock>, ArchiveReadError> {
         if self.ended {
             return Ok(None);
         }
@@ -221,10 +233,19 @@ impl<R: Read> ArchiveReader<R> {
         if crc32c::crc32c_append(self.seal.check, &packed) != check {
             return Err(damaged("checksum mismatch"));
         }
-        let part = unpack(&mut self.unpacker, &packed, bytes);
-        let part = part.ok_or_else(|| damaged("a block that cannot be decompressed"))?;
         self.seal = FileDigest { bytes: self.seal.bytes + length as u64, check };
-        Ok(Some(part))
+        Ok(Some(BackupBlock { compressed: packed.into(), uncompressed_bytes: bytes as u32 }))
+    }
+
+    /// Checks at the end that this is the file with the manifest's `seal`.
+    ///
+    /// # Errors
+    /// It is another file.
+    pub fn must_match(&self, seal: FileDigest) -> Result<(), ArchiveReadError> {
+        match self.seal == seal {
+            true => Ok(()),
+            false => Err(ArchiveReadError::Damaged("it is not the file that the manifest lists".to_owned())),
+        }
     }
 
     /// What has been read so far. At the end, it must match the file's entry in the manifest.

@@ -72,12 +72,7 @@ impl<R: Read> ArchiveMerger<R> {
     fn advance(&mut self, at: usize, last: Option<SortKey>) -> Result<(), ArchiveReadError> {
         let file = &mut self.files[at];
         while file.changes.is_empty() {
-            let Some(mut part) = file.reader.next_part()? else {
-                return match file.reader.seal() == file.seal {
-                    true => Ok(()),
-                    false => Err(ArchiveReadError::Damaged("it is not the file that the manifest lists".to_owned())),
-                };
-            };
+            let Some(mut part) = file.reader.next_part()? else { return file.reader.must_match(file.seal) };
             let txns = std::mem::take(&mut part.txns);
             join(&mut self.metadata, part);
             for txn in txns {

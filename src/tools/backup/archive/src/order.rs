@@ -1,10 +1,8 @@
 //! The two orders of changes in files.
 
+pub use braid_common::backup_blocks::{RevisionedChange, key_of};
 use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
-
-/// A change with its revision.
-pub type RevisionedChange = (i64, RestoredChange);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeOrder {
@@ -25,10 +23,6 @@ impl ChangeOrder {
 }
 
 static NO_KEY: Bytes = Bytes::new();
-
-pub fn key_of(change: &RestoredChange) -> &Bytes {
-    change.kv.as_ref().map_or(&NO_KEY, |kv| &kv.key)
-}
 
 /// Recognises versions that come after a newer one of their key. Applying all others yields the final state, in either order.
 #[derive(Default)]

@@ -35,9 +35,8 @@ use super::history_hold::{HistoryHoldGuard, OtherCluster, must_be};
 use super::metadata::{self, MetadataReading};
 use super::part::{FinishedPart, HistoryDropped, PartCopier};
 use crate::calls;
+use crate::restore::load::{TASKS_PER_SERVER, affordable_tasks};
 
-/// Parts that are copied in parallel.
-const AT_ONCE: usize = 4;
 /// Records of finished parts that are read or deleted in parallel.
 const RECORDS_AT_ONCE: usize = 16;
 /// A backup of compacted history is resumed for this long. Otherwise a job that keeps failing would renew its hold for ever.
@@ -315,5 +314,6 @@ async fn copy_parts(
         bar.inc(1);
         anyhow::Ok(done)
     };
-    stream::iter(parts.into_iter().zip(1..)).map(copy).buffer_unordered(AT_ONCE).try_collect().await
+    let at_once = affordable_tasks().min(TASKS_PER_SERVER * context.client.endpoint_count());
+    stream::iter(parts.into_iter().zip(1..)).map(copy).buffer_unordered(at_once).try_collect().await
 }

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use anyhow::{Context as _, Result, bail};
-use braid_archive::block::FileDigest;
+use braid_archive::block::{ArchiveReader, FileDigest};
 use braid_archive::chain::BackupChain;
 use braid_archive::manifest::{Manifest, Part, unhex};
 use braid_archive::merge::ArchiveMerger;
 use braid_archive::name::{BackupName, format_time};
 use braid_archive::order::{ChangeOrder, NewestFilter};
-use braid_proto::pb::RestoredChange;
+use braid_proto::pb::{BackupBlock, RestoredChange};
 use braid_proto::text::counted;
 use braid_world::world;
 use bytes::Bytes;
@@ -217,6 +217,21 @@ impl ChainReader {
             ChangeOrder::Key => self.read_group(group),
             ChangeOrder::Revision => Sorter::new(ChangeOrder::Key, RUN_BYTES).sort(self.read_group(group)?),
         }
+    }
+
+    /// Passes the blocks in files of the full backup to `take`, as they are stored.
+    pub fn read_blocks(&self, group: &[Part], take: &mut dyn FnMut(BackupBlock) -> Result<()>) -> Result<()> {
+        let name = self.links[0].0;
+        let failed = || UnreadableBackup { name, shown: self.destination.shown(name) };
+        let files: Vec<_> = group.iter().map(|part| self.destination.read(name, &part.name, part.bytes)).collect();
+        for (file, part) in files.into_iter().zip(group) {
+            let mut reader = ArchiveReader::begin(file).with_context(failed)?;
+            while let Some(block) = reader.next_block().with_context(failed)? {
+                take(block)?;
+            }
+            reader.must_match(part.seal()).with_context(failed)?;
+        }
+        Ok(())
     }
 
     /// Passes the changes after both the full backup and the revision `after` to `take`, as they happened.

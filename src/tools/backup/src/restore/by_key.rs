@@ -1,129 +1,175 @@
-//! Divides versions in key order into parts. Servers ingest keys that arrive with their whole history as sorted files, several times faster
-//! than one transaction at a time.
+//! Loads one key range of a full backup as compressed blocks, which only the stores decode (`braid_common::backup_blocks`). They ingest the
+//! keys as sorted files, several times faster than one transaction at a time.
 
-use anyhow::Result;
-use braid_archive::order::{ChangeOrder, RevisionedChange, key_of};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use anyhow::{Error, Result};
+use braid_archive::order::{ChangeOrder, key_of};
+use braid_common::backup_blocks::{BlockReader, UNPACKED_BYTES_MAX, memory_of, pack};
 use braid_control::pb::RestorePart;
-use braid_proto::pb::RestoredTxn;
+use braid_proto::pb::BackupBlock;
+use braid_world::world;
+use bytes::Bytes;
 
+use super::load::{ReadAhead, read_ahead};
 use super::parts::PartBuilder;
-use super::source::PartSink;
-use crate::sort::{RUN_BYTES, Sorter, VersionIter, memory_of};
+use super::source::{BackupSource, LoadTask};
+use crate::sort::{RUN_BYTES, Sorter, VersionIter};
 
-/// Passes the keys from `start` on to `take`, in parts that need about `part_bytes` of memory.
-pub fn divide(versions: VersionIter, start: &[u8], part_bytes: usize, take: PartSink<'_>) -> Result<()> {
-    let mut versions =
-        versions.skip_while(|next| matches!(next, Ok((_, change)) if &key_of(change)[..] < start)).peekable();
-    let (mut txns, mut bytes, mut history) = (Vec::new(), 0, Vec::new());
-    while let Some(newest) = versions.next().transpose()? {
-        let (key, mut history_bytes) = (key_of(&newest.1).clone(), memory_of(&newest.1));
-        history.push(newest);
-        // An error counts as a version, so that a partial history is never passed on.
-        let mut older =
-            std::iter::from_fn(|| versions.next_if(|next| !matches!(next, Ok((_, next)) if *key_of(next) != key)));
-        while history_bytes <= part_bytes
-            && let Some(version) = older.next().transpose()?
-        {
-            history_bytes += memory_of(&version.1);
-            history.push(version);
-        }
-        if bytes + history_bytes > part_bytes && !txns.is_empty() {
-            take(RestorePart { txns: std::mem::take(&mut txns), by_key: true, ..RestorePart::default() })?;
+/// Memory of the versions in a block that is made here.
+const BLOCK_BYTES: usize = 1 << 20;
+
+/// Receives blocks, until it fails.
+pub type BlockSink<'t> = &'t mut dyn FnMut(BackupBlock) -> Result<()>;
+
+/// Passes the versions from the key `start` on to `take`, for sources that have no blocks in key order.
+pub fn pack_all(versions: VersionIter, start: &[u8], take: BlockSink<'_>) -> Result<()> {
+    let (mut block, mut bytes) = (Vec::new(), 0);
+    for version in versions.skip_while(|next| matches!(next, Ok((_, change)) if &key_of(change)[..] < start)) {
+        let version = version?;
+        bytes += memory_of(&version.1);
+        block.push(version);
+        if bytes >= BLOCK_BYTES {
+            pack(block.drain(..)).map_or(Ok(()), &mut *take)?;
             bytes = 0;
         }
-        if history_bytes > part_bytes {
-            replay(history.drain(..).map(Ok).chain(older), take)?;
-            continue;
-        }
-        bytes += history_bytes;
-        txns.extend(history.drain(..).rev().map(|(revision, change)| RestoredTxn { revision, changes: vec![change] }));
     }
-    if txns.is_empty() { Ok(()) } else { take(RestorePart { txns, by_key: true, ..RestorePart::default() }) }
+    pack(block).map_or(Ok(()), take)
 }
 
-/// Leaves only the newest change of each key in a part that [`divide`] has sorted by key. Deletes stay: an interrupted run with smaller
-/// parts may have replayed the start of that key's history.
-pub fn drop_history(part: &mut RestorePart) {
-    part.txns.dedup_by(|newer, kept| {
-        let is_same_key = key_of(&newer.changes[0]) == key_of(&kept.changes[0]);
-        if is_same_key {
-            std::mem::swap(newer, kept);
-        }
-        is_same_key
-    });
+/// The blocks of a key range that were read, and may have keys that are not loaded yet.
+pub struct BlockWindow {
+    pub blocks: VecDeque<BackupBlock>,
+    /// `None` once all blocks were read, and found to be complete.
+    reader: Option<ReadAhead<Vec<BackupBlock>, Option<u64>>>,
+    /// The result of [`BackupSource::read_task`] then.
+    pub counted_keys: Option<u64>,
 }
 
-/// Passes on a history that is larger than a part, as transactions.
-fn replay(history: impl Iterator<Item = Result<RevisionedChange>>, take: PartSink<'_>) -> Result<()> {
-    let mut parts = PartBuilder::default();
-    for version in Sorter::new(ChangeOrder::Revision, RUN_BYTES).sort(history)? {
-        let (revision, change) = version?;
-        parts.add(revision, change).map_or(Ok(()), &mut *take)?;
+impl BlockWindow {
+    /// Reads about `bytes_ahead` of compressed blocks while the cluster loads earlier ones.
+    pub fn open(source: Arc<BackupSource>, task: LoadTask, bytes_ahead: usize) -> Self {
+        let reader = read_ahead(move |take| {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let counted_keys = source.read_task(&task, &mut |block| {
+                bytes += block.compressed.len();
+                batch.push(block);
+                if bytes >= bytes_ahead / 2 {
+                    take(std::mem::take(&mut batch))?;
+                    bytes = 0;
+                }
+                Ok(())
+            })?;
+            take(batch).map(|()| counted_keys)
+        });
+        Self { blocks: VecDeque::new(), reader: Some(reader), counted_keys: None }
     }
-    parts.rest().map_or(Ok(()), take)
+
+    /// The first blocks, with at most `bytes_max` unless there is only one. They are all of [`Self::blocks`] only if no more follow.
+    pub async fn first(&mut self, bytes_max: usize) -> Result<Vec<BackupBlock>> {
+        loop {
+            let (mut packed, mut unpacked) = (0, 0);
+            let fits = |block: &&BackupBlock| {
+                let is_first = packed == 0;
+                (packed, unpacked) = (packed + block.compressed.len(), unpacked + block.uncompressed_bytes as usize);
+                is_first || packed <= bytes_max && unpacked <= UNPACKED_BYTES_MAX
+            };
+            let first: Vec<BackupBlock> = self.blocks.iter().take_while(fits).cloned().collect();
+            let Some(mut reader) = self.reader.take_if(|_| first.len() == self.blocks.len()) else { return Ok(first) };
+            match reader.next().await {
+                Some(more) => {
+                    self.blocks.extend(more);
+                    self.reader = Some(reader);
+                }
+                None => self.counted_keys = reader.end().await?,
+            }
+        }
+    }
+
+    /// Takes the versions of `key` up to the revision `until`, which are too many for one request, and passes them on as transactions.
+    pub async fn take_history(&mut self, key: &Bytes, until: i64) -> Result<ReadAhead<RestorePart, ()>> {
+        let (mut sorter, mut has_ended) = (Sorter::new(ChangeOrder::Revision, RUN_BYTES), false);
+        while !has_ended && let Some(block) = self.first(0).await?.pop() {
+            let key = key.clone();
+            let add = move || {
+                let mut versions = BlockReader::of(&block).map_err(Error::msg)?;
+                while let Some((revision, change)) = versions.next_version().map_err(Error::msg)? {
+                    if *key_of(&change) > key {
+                        return Ok((sorter, true));
+                    } else if *key_of(&change) == key && revision <= until {
+                        sorter.add((revision, change))?;
+                    }
+                }
+                anyhow::Ok((sorter, false))
+            };
+            (sorter, has_ended) = world::off_thread(add).await??;
+            self.blocks.drain(..usize::from(!has_ended));
+        }
+        Ok(read_ahead(move |take| {
+            let mut parts = PartBuilder::default();
+            for version in sorter.finish()? {
+                let (revision, change) = version?;
+                parts.add(revision, change).map_or(Ok(()), &mut *take)?;
+            }
+            parts.rest().map_or(Ok(()), take)
+        }))
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use anyhow::{anyhow, ensure};
-    use braid_proto::pb::RestoredChange;
+    use anyhow::anyhow;
 
     use super::*;
     use crate::tests::put;
 
+    /// The history of `b` begins in the first block, and ends in the third.
     fn versions() -> VersionIter {
-        let all = [
-            ("a", 4, 10),
-            ("a", 2, 10),
-            ("b", 8, 600),
-            ("b", 6, 600),
-            ("b", 3, 600),
-            ("c", 7, 10),
-            ("c", 1, 10),
-            ("d", 5, 10),
-        ];
-        Box::new(all.into_iter().map(|(key, revision, bytes)| Ok((revision, put(key, bytes)))))
+        let all = [("a", 4), ("b", 9), ("b", 8), ("b", 6), ("b", 3), ("c", 7), ("d", 5)];
+        Box::new(all.into_iter().map(|(key, revision)| Ok((revision, put(key, BLOCK_BYTES / 2)))))
+    }
+
+    /// One block arrives at a time.
+    fn window_of(versions: VersionIter) -> BlockWindow {
+        let reader = read_ahead(|take| pack_all(versions, b"", &mut |block| take(vec![block])).map(|()| Some(4)));
+        BlockWindow { blocks: VecDeque::new(), reader: Some(reader), counted_keys: None }
+    }
+
+    #[tokio::test]
+    async fn the_first_blocks_are_all_blocks_only_at_the_end() {
+        let mut window = window_of(versions());
+        assert_eq!((window.first(0).await.expect("readable").len(), window.blocks.len()), (1, 2));
+        assert_eq!((window.first(usize::MAX).await.expect("readable").len(), window.blocks.len()), (4, 4));
+        assert_eq!(window.counted_keys, Some(4));
+    }
+
+    #[tokio::test]
+    async fn a_long_history_becomes_transactions_and_leaves_the_next_keys() {
+        let mut window = window_of(versions());
+        let mut parts = window.take_history(&"b".into(), 8).await.expect("readable");
+        let part = parts.next().await.expect("one part");
+        assert_eq!(part.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>(), [3, 6, 8]);
+        assert!(parts.next().await.is_none() && parts.end().await.is_ok());
+        assert_eq!(window.first(usize::MAX).await.expect("readable").len(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_truncated_history_is_never_passed_on() {
+        let truncated = || window_of(Box::new(versions().take(4).chain([Err(anyhow!("it is truncated"))])));
+        assert!(truncated().first(usize::MAX).await.is_err());
+        assert!(truncated().take_history(&"b".into(), 9).await.is_err());
     }
 
     #[test]
-    fn key_comes_with_its_whole_history_and_a_long_one_by_itself() {
-        let expected = [(true, vec![2, 4]), (false, vec![3, 6, 8]), (true, vec![1, 7, 5])];
-        for (skipped, start) in ["", "b", "bb", "e"].into_iter().enumerate() {
-            let mut parts = Vec::new();
-            let mut take = |part: RestorePart| {
-                parts.push((part.by_key, part.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>()));
-                Ok(())
-            };
-            divide(versions(), start.as_bytes(), 1_000, &mut take).expect("all is taken");
-            assert_eq!(parts, expected[skipped..]);
-        }
-    }
-
-    #[test]
-    fn without_history_the_newest_change_remains_even_if_it_is_a_delete() {
-        let changes =
-            [("a", 2, false), ("a", 3, true), ("a", 4, false), ("b", 5, false), ("b", 6, true), ("c", 1, false)];
-        let txns = changes.map(|(key, revision, deleted)| RestoredTxn {
-            revision,
-            changes: vec![RestoredChange { deleted, ..put(key, 1) }],
-        });
-        let mut part = RestorePart { txns: txns.into(), by_key: true, ..RestorePart::default() };
-        drop_history(&mut part);
-        assert_eq!(part.txns.iter().map(|txn| txn.revision).collect::<Vec<_>>(), [4, 6, 1]);
-    }
-
-    #[test]
-    fn first_error_ends_it() {
-        for accepted in 0..3 {
-            let mut offered = 0;
-            let ended = divide(versions(), b"", 1_000, &mut |_| {
-                offered += 1;
-                ensure!(offered <= accepted);
-                Ok(())
-            });
-            assert!(ended.is_err() && offered == accepted + 1, "{accepted}");
-        }
-        let truncated = Box::new(versions().take(4).chain([Err(anyhow!("it is truncated"))]));
-        assert!(divide(truncated, b"b", 1_000, &mut |_| panic!("the history is incomplete")).is_err());
+    fn keys_before_the_start_are_not_packed() {
+        let mut blocks = Vec::new();
+        pack_all(versions(), b"bb", &mut |block| {
+            blocks.push(block);
+            Ok(())
+        })
+        .expect("all is taken");
+        let first = BlockReader::of(&blocks[0]).and_then(|mut block| block.next_version()).expect("sound");
+        assert_eq!((blocks.len(), first.map(|(revision, _)| revision)), (1, Some(7)));
     }
 }

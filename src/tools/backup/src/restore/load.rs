@@ -9,12 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Error, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_archive::order::key_of;
 use braid_command::client::{CommandClient, EndpointSession, reason};
 use braid_command::progress;
+use braid_common::backup_blocks::KeyCursor;
 use braid_control::admin::RESTORE_SECRET;
 use braid_control::pb::restoration_client::RestorationClient;
 use braid_control::pb::user_change::Change;
@@ -23,8 +23,10 @@ use braid_control::pb::{
     GetRestoreResponse, LoadRestoreRequest, MetadataContent, RestoreDone, RestoreEnd, RestorePart, RestoreProgress,
     RestoredLease, SourceRoot, Standby, StandbyMetadata, UserChange, UsersAndSettings,
 };
+use braid_proto::cluster_version::{ClusterVersion, Gate};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AuthUserGrantRoleRequest;
+use braid_proto::pb::{BackupKeys, BackupPosition};
 use braid_world::backoff::Backoff;
 use braid_world::{resource_limits, world};
 use bytes::Bytes;
@@ -38,23 +40,24 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::by_key::BlockWindow;
+use super::increments;
 use super::lease_spans::LeaseSpans;
 use super::scan::BackupScan;
 use super::source::{BackupSource, LoadTask};
-use super::{by_key, increments};
 use crate::backup::point_in_time::UNKNOWN_TTL;
 use crate::backup::warn;
 
-/// Key ranges that are loaded in parallel through one endpoint.
-const TASKS_PER_ENDPOINT: usize = 4;
-/// With several endpoints, this machine needs so much memory for each key range. A range holds four parts, which is about 90 MiB with what
-/// the allocator retains.
+/// Key ranges that are loaded in parallel for each store, and copied into a backup through each endpoint.
+pub const TASKS_PER_SERVER: usize = 4;
+/// For more ranges than those, this machine needs so much memory for each. A range holds up to four parts.
 const MEMORY_PER_TASK: u64 = 256 << 20;
 /// The same for its cores. A range mostly waits for the cluster.
 const TASKS_PER_CORE: f64 = 4.0;
-/// A part becomes a file in RocksDB, so a proxy with little memory gets fewer at a time rather than tiny ones.
+/// Compressed bytes of a request. It becomes a file in RocksDB, so a proxy with little memory gets fewer at a time rather than tiny ones.
 const PART_BYTES_MIN: usize = 4 << 20;
-const PART_BYTES_MAX: usize = 8 << 20;
+/// Enough for a file that the stores need not merge, even if the data cannot be compressed.
+const PART_BYTES_MAX: usize = 20 << 20;
 const LEASES_PER_MESSAGE: usize = 256;
 /// How long one request is repeated while endpoints respond, but cannot complete it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -215,7 +218,7 @@ impl RestoreTarget {
         begun: BeginRestoreResponse,
         metadata: Option<&StandbyMetadata>,
     ) -> Result<RestoreProgress> {
-        let (done, revision) = (begun.progress.unwrap_or_default(), scan.summary.revision);
+        let (done, revision) = (begun.progress.clone().unwrap_or_default(), scan.summary.revision);
         self.recoveries.set(done.recoveries);
         if done.is_loaded {
             // A checkpoint written by 0.5.0 has no count.
@@ -232,53 +235,80 @@ impl RestoreTarget {
             self.send(&mut 1, RestorePart { cuts, ..RestorePart::default() }, loaded.clone()).await?;
         }
         let tasks = source.tasks(&done);
-        let counted = self.load_full(source, tasks, begun.bytes_in_flight_max as usize, &loaded, &bar).await?;
+        let counted = self.load_full(source, tasks, &begun, &loaded, &bar).await?;
         (loaded.revision, loaded.keys) = (loaded.revision.max(full_revision), loaded.keys.or(counted));
         self.load_increments(source, loaded, metadata, &bar).await
     }
 
-    /// Returns the number of live keys if the source has counted them.
+    /// Loads the full backup up to the revision that `begun` has as sent. Returns the number of live keys if the source has counted them.
     async fn load_full(
         &self,
         source: &Arc<BackupSource>,
         tasks: Vec<LoadTask>,
-        bytes_max: usize,
+        cluster: &BeginRestoreResponse,
         begun: &RestoreProgress,
         bar: &ProgressBar,
     ) -> Result<Option<u64>> {
-        let per_endpoint = (bytes_max / PART_BYTES_MIN).clamp(1, TASKS_PER_ENDPOINT);
-        let part_bytes = (bytes_max / per_endpoint).clamp(PART_BYTES_MIN, PART_BYTES_MAX);
-        // A simulation must not depend on the machine.
-        let (cores, memory) = match world::is_simulated() {
-            true => (1.0, 0),
-            false => (resource_limits::cores(), resource_limits::memory(Path::new("/")).unwrap_or(0)),
-        };
-        let at_once = tasks_at_once(per_endpoint, self.client.endpoint_count(), cores, memory);
+        let (at_once, part_bytes) = shares(cluster, self.client.endpoint_count(), affordable_tasks());
+        let takes_blocks = ClusterVersion::from_wire(cluster.cluster_version).allows(Gate::Since0_8);
         // The first key that each unfinished task may not have loaded completely.
         let next_keys: RefCell<BTreeMap<usize, Bytes>> =
             RefCell::new(tasks.iter().map(|task| task.start.clone()).enumerate().collect());
         let load = async |(at, task): (usize, LoadTask)| {
-            let source = Arc::clone(source);
-            let (mut parts, mut turn) = (read_ahead(move |take| source.read_task(&task, part_bytes, take)), at + 1);
-            while let Some(mut part) = parts.next().await {
-                let first = part.txns.iter().flat_map(|txn| &txn.changes).map(key_of).next();
-                next_keys.borrow_mut().extend(first.map(|key| (at, key.clone())));
+            let (end, until, keeps_history) = (task.end.clone(), begun.sent, self.keeps_history);
+            let range = BackupKeys { end, until, keeps_history, ..BackupKeys::default() };
+            let (mut start, mut turn, mut bytes_max) = (task.start.clone(), at + 1, part_bytes);
+            let mut window = BlockWindow::open(Arc::clone(source), task, part_bytes);
+            while let Some(blocks) = Some(window.first(bytes_max).await?).filter(|blocks| !blocks.is_empty()) {
+                next_keys.borrow_mut().insert(at, start.clone());
                 let next_key = next_keys.borrow().values().next().cloned().unwrap_or_default();
-                let changes = part.txns.iter().map(|txn| txn.changes.len() as u64).sum();
-                if part.by_key && !self.keeps_history {
-                    by_key::drop_history(&mut part);
+                let (progress, sent) = (RestoreProgress { next_key, ..begun.clone() }, blocks.len());
+                let keys =
+                    BackupKeys { blocks, start: start.clone(), is_last: sent == window.blocks.len(), ..range.clone() };
+                let position = self.send_blocks(&mut turn, keys, progress.clone(), takes_blocks).await?;
+                bar.inc(position.changes);
+                window.blocks.drain(..sent.min(position.blocks as usize));
+                bytes_max = if position.is_repeat { PART_BYTES_MIN } else { part_bytes };
+                if position.blocks > 0 || position.next_key > start {
+                    start = Bytes::copy_from_slice(&position.next_key);
+                    continue;
                 }
-                self.send(&mut turn, part, RestoreProgress { next_key, ..begun.clone() }).await?;
-                bar.inc(changes);
+                let mut history = window.take_history(&start, until).await?;
+                while let Some(part) = history.next().await {
+                    bar.inc(part.txns.iter().map(|txn| txn.changes.len() as u64).sum());
+                    self.send(&mut turn, part, progress.clone()).await?;
+                }
+                history.end().await?;
+                start = [&start[..], &[0]].concat().into();
             }
-            let keys = parts.end().await?;
             next_keys.borrow_mut().remove(&at);
-            anyhow::Ok(keys)
+            anyhow::Ok(window.counted_keys)
         };
         // In order, because the checkpoint cannot pass an unfinished task.
         let counts: Vec<Option<u64>> =
             stream::iter(tasks.into_iter().enumerate()).map(load).buffered(at_once).try_collect().await?;
         Ok(counts.into_iter().flatten().next())
+    }
+
+    /// Records `progress`, and then loads the first keys of `keys`. `Gate::Since0_8`: unless the cluster `takes_blocks`, they are decoded here.
+    async fn send_blocks(
+        &self,
+        turn: &mut usize,
+        keys: BackupKeys,
+        progress: RestoreProgress,
+        takes_blocks: bool,
+    ) -> Result<BackupPosition> {
+        if takes_blocks {
+            let loaded =
+                self.send_request(turn, LoadRestoreRequest { keys: Some(keys), ..Default::default() }, progress);
+            return loaded.await?.context("an endpoint has ignored the backup's blocks: upgrade all servers");
+        }
+        let decode = move || {
+            let mut cursor = KeyCursor::new(&keys, b"")?;
+            Ok::<_, String>((cursor.transactions(PART_BYTES_MIN)?, cursor.position))
+        };
+        let (txns, position) = world::off_thread(decode).await?.map_err(Error::msg)?;
+        self.send(turn, RestorePart { txns, by_key: true, ..RestorePart::default() }, progress).await.map(|()| position)
     }
 
     /// Loads the changes after `done`. Returns the progress after that. A standby stores `metadata`, that of the end, with each progress.
@@ -330,10 +360,22 @@ impl RestoreTarget {
         progress: RestoreProgress,
         metadata: Option<StandbyMetadata>,
     ) -> Result<()> {
+        self.send_request(turn, LoadRestoreRequest { part: Some(part), metadata, ..Default::default() }, progress)
+            .await
+            .map(drop)
+    }
+
+    /// Completes `request` with `progress` and the source, and sends it.
+    async fn send_request(
+        &self,
+        turn: &mut usize,
+        request: LoadRestoreRequest,
+        progress: RestoreProgress,
+    ) -> Result<Option<BackupPosition>> {
         let has_history = !self.keeps_history && progress.revision > 0;
         let progress = Some(RestoreProgress { recoveries: self.recoveries.get(), ..progress });
         let root = self.root.borrow().clone();
-        let request = LoadRestoreRequest { source: self.source.clone(), part: Some(part), progress, metadata, root };
+        let request = LoadRestoreRequest { source: self.source.clone(), progress, root, ..request };
         let (mut full_since, mut backoff) = (None::<Instant>, SPACE_BACKOFF);
         loop {
             let may_wait = has_history && full_since.is_none_or(|since| since.elapsed() < RETRY_TIMEOUT);
@@ -341,8 +383,8 @@ impl RestoreTarget {
                 let loaded = service(&session).load_restore(self.request(&session, request.clone())).await;
                 unless(loaded, |status| may_wait && status.message() == error::NO_SPACE.message)
             };
-            if self.retry(turn, load).await?.is_ok() {
-                return Ok(());
+            if let Ok(loaded) = self.retry(turn, load).await? {
+                return Ok(loaded.position);
             }
             if full_since.is_none() {
                 warn("a store is full; waiting for it to drop compacted history");
@@ -421,10 +463,22 @@ impl RestoreTarget {
     }
 }
 
-/// How many key ranges are loaded in parallel from a machine with these `cores` and bytes of `memory`.
-fn tasks_at_once(per_endpoint: usize, endpoints: usize, cores: f64, memory: u64) -> usize {
-    let affordable = ((cores * TASKS_PER_CORE) as usize).min((memory / MEMORY_PER_TASK) as usize);
-    affordable.clamp(per_endpoint, per_endpoint * endpoints)
+/// How many key ranges this machine can load or back up in parallel.
+pub fn affordable_tasks() -> usize {
+    // A simulation must not depend on the machine.
+    if world::is_simulated() {
+        return TASKS_PER_SERVER;
+    }
+    let by_memory = resource_limits::memory(Path::new("/")).unwrap_or(0) / MEMORY_PER_TASK;
+    ((resource_limits::cores() * TASKS_PER_CORE) as usize).min(by_memory as usize).max(TASKS_PER_SERVER)
+}
+
+/// How many key ranges are loaded in parallel, and the compressed bytes of their requests.
+fn shares(cluster: &BeginRestoreResponse, endpoints: usize, affordable: usize) -> (usize, usize) {
+    let bytes_max = cluster.bytes_in_flight_max as usize;
+    let part_bytes = (bytes_max / TASKS_PER_SERVER).clamp(PART_BYTES_MIN, PART_BYTES_MAX);
+    let by_proxies = (bytes_max / part_bytes).max(1) * endpoints;
+    (by_proxies.min(TASKS_PER_SERVER * cluster.stores.max(1) as usize).min(affordable), part_bytes)
 }
 
 pub fn service(session: &EndpointSession) -> RestorationClient<Channel> {
@@ -456,7 +510,7 @@ pub fn read_ahead<T: Send + 'static, R: Send + 'static>(
     let (sender, items) = mpsc::channel(if is_simulated { Semaphore::MAX_PERMITS } else { 1 });
     let mut send = move |item| {
         let is_sent = if is_simulated { sender.try_send(item).is_ok() } else { sender.blocking_send(item).is_ok() };
-        anyhow::ensure!(is_sent, "the restore has ended");
+        ensure!(is_sent, "the restore has ended");
         Ok(())
     };
     ReadAhead { items, thread: world::off_thread(move || read(&mut send)) }
@@ -478,11 +532,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_endpoints_load_more_ranges_as_far_as_the_machine_allows() {
-        let large = |endpoints| tasks_at_once(4, endpoints, 8.0, 64 << 30);
-        assert_eq!([1, 3, 100].map(large), [4, 12, 32]);
-        let with_mib = |mib: u64| tasks_at_once(4, 3, 8.0, mib << 20);
-        assert_eq!([0, 512, 2_048].map(with_mib), [4, 4, 8]);
-        assert_eq!(tasks_at_once(1, 3, 8.0, 64 << 30), 3, "proxies with little memory get one range each");
+    fn more_stores_load_more_ranges_as_far_as_proxies_and_the_machine_allow() {
+        let shares_of = |stores, proxy_mib: u64, endpoints| {
+            let cluster = BeginRestoreResponse { stores, bytes_in_flight_max: proxy_mib << 20, ..Default::default() };
+            let (at_once, part_bytes) = shares(&cluster, endpoints, 32);
+            (at_once, part_bytes >> 20)
+        };
+        assert_eq!([0, 1, 3, 100].map(|stores| shares_of(stores, 1_024, 1).0), [4, 4, 12, 32]);
+        assert_eq!([1, 3].map(|endpoints| shares_of(6, 128, endpoints)), [(6, 20), (18, 20)]);
+        assert_eq!(shares_of(3, 32, 1), (4, 8));
+        assert_eq!(shares_of(3, 2, 3), (3, 4), "proxies with little memory get one range each");
     }
 }

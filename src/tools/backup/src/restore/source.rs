@@ -21,7 +21,7 @@ use braid_world::world;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 
-use super::by_key;
+use super::by_key::{BlockSink, pack_all};
 use crate::args::restore::RestoreArgs;
 use crate::backup::destination::{Destination, dest_around};
 use crate::backup::point_in_time::RestoredMetadata;
@@ -29,13 +29,12 @@ use crate::backup::read::{ChainReader, RestorePoint, copied};
 use crate::backup::warn;
 use crate::sort::{SNAPSHOT_RUN_BYTES, Sorter, VersionIter};
 
-/// Receives parts, until it fails.
-pub type PartSink<'t> = &'t mut dyn FnMut(RestorePart) -> Result<()>;
-
 /// A key range that can be loaded independently of the others.
 pub struct LoadTask {
     /// The first key to load.
     pub start: Bytes,
+    /// The first key of the next range. Empty: there is none.
+    pub end: Bytes,
     /// Empty for a file in etcd's format, which is a single task.
     files: Vec<Part>,
 }
@@ -147,15 +146,19 @@ impl BackupSource {
     /// What remains of the full backup after `done`, in key order.
     pub fn tasks(&self, done: &RestoreProgress) -> Vec<LoadTask> {
         let Self::Archive(past, _) = self else {
-            return vec![LoadTask { start: done.next_key.clone(), files: Vec::new() }];
+            return vec![LoadTask { start: done.next_key.clone(), end: Bytes::new(), files: Vec::new() }];
         };
         let left = past.full_groups().into_iter().filter(|group| !group.iter().all(|part| is_loaded(part, done)));
-        left.map(|group| LoadTask { start: unhex(&group[0].from).max(done.next_key.clone()), files: group.to_vec() })
-            .collect()
+        left.map(|group| LoadTask {
+            start: unhex(&group[0].from).max(done.next_key.clone()),
+            end: unhex(&group[group.len() - 1].to),
+            files: group.to_vec(),
+        })
+        .collect()
     }
 
-    /// Passes the keys of `task` to `take`, in order. For a file in etcd's format, returns the number of all its live keys. Blocks.
-    pub fn read_task(&self, task: &LoadTask, part_bytes: usize, take: PartSink<'_>) -> Result<Option<u64>> {
+    /// Passes the blocks of `task` to `take`, in key order. For a file in etcd's format, returns the number of all its live keys. Blocks.
+    pub fn read_task(&self, task: &LoadTask, take: BlockSink<'_>) -> Result<Option<u64>> {
         match self {
             Self::EtcdSnapshot(saved) => {
                 let (keys, mut newest) = (Arc::new(AtomicU64::new(0)), NewestFilter::default());
@@ -168,12 +171,15 @@ impl BackupSource {
                         );
                     }
                 });
-                by_key::divide(Box::new(versions), &task.start, part_bytes, take)?;
+                pack_all(Box::new(versions), &task.start, take)?;
                 Ok(Some(keys.load(Ordering::Relaxed)))
             }
-            Self::Archive(past, _) => {
-                by_key::divide(past.read_group_by_key(&task.files)?, &task.start, part_bytes, take).map(|()| None)
-            }
+            Self::Archive(past, _) => match past.links[0].1.order() {
+                ChangeOrder::Key => past.read_blocks(&task.files, take).map(|()| None),
+                ChangeOrder::Revision => {
+                    pack_all(past.read_group_by_key(&task.files)?, &task.start, take).map(|()| None)
+                }
+            },
         }
     }
 

@@ -11,9 +11,11 @@ use anyhow::{Context as _, Result, ensure};
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::BackupName;
 use braid_command::stop::StopSignal;
+use braid_common::backup_blocks::KeyCursor;
 use braid_control::pb::RestoreProgress;
 use braid_control::pb::{RestorePart, UsersAndSettings};
 use braid_judges::seeds;
+use braid_proto::pb::BackupKeys;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Keys;
@@ -216,11 +218,17 @@ impl Trial {
                 restored.add(part);
                 Ok(())
             };
-            source
-                .tasks(&Default::default())
-                .iter()
-                .try_for_each(|task| source.read_task(task, 4_000, &mut take).map(drop))?;
             let BackupSource::Archive(past, _) = &source else { unreachable!("built above") };
+            for task in source.tasks(&Default::default()) {
+                let mut keys =
+                    BackupKeys { is_last: true, until: past.revision, keeps_history: true, ..Default::default() };
+                source.read_task(&task, &mut |block| {
+                    keys.blocks.push(block);
+                    Ok(())
+                })?;
+                let txns = KeyCursor::new(&keys, b"").and_then(|mut cursor| cursor.transactions(usize::MAX));
+                take(RestorePart { txns: txns.map_err(anyhow::Error::msg)?, ..RestorePart::default() })?;
+            }
             let full = RestoreProgress { keys: scan.keys, ..RestoreProgress::default() };
             let mut keys = None;
             increments::read(past, full, true, &mut |window| {
