@@ -6,7 +6,7 @@
 //! The state contains:
 //!
 //! - the cluster's identity and version, the regions it started with, and the counter for ids;
-//! - its stores with the administrators' settings for them, the settings of schedulers, the planner's notes, and quotas;
+//! - its stores with the administrators' settings for them, the settings of schedulers, the planner's notes, quotas and request limits;
 //! - holds on history, the checkpoint of a restore, and what has closed the cluster;
 //! - the sequencer's window, and the marks that each of its answers contains;
 //! - the proxies in the clients' member list, and the members of placement's group, once they have changed;
@@ -106,6 +106,10 @@ pub struct PlacementState {
     notes: BTreeSet<HandoverNote>,
     /// The limit of each prefix, in bytes.
     quotas: BTreeMap<Bytes, u64>,
+    /// The names of those quotas that have one.
+    quota_names: BTreeMap<Bytes, String>,
+    /// The most requests in progress of each limited user.
+    request_limits: BTreeMap<String, u32>,
     holds: Vec<HistoryHold>,
     restore: RestoreState,
     /// The content of the checkpoint's `metadata`. Invariant: it is set only if the checkpoint has `metadata`.
@@ -140,6 +144,8 @@ impl Default for PlacementState {
             scheduling: SchedulingRecord::default(),
             notes: BTreeSet::new(),
             quotas: BTreeMap::new(),
+            quota_names: BTreeMap::new(),
+            request_limits: BTreeMap::new(),
             holds: Vec::new(),
             restore: RestoreState::default(),
             standby_metadata: None,
@@ -178,6 +184,16 @@ impl PlacementState {
     /// The limit of each prefix that has a quota, in bytes.
     pub fn quotas(&self) -> &BTreeMap<Bytes, u64> {
         &self.quotas
+    }
+
+    /// The names of those quotas that have one, by prefix.
+    pub fn quota_names(&self) -> &BTreeMap<Bytes, String> {
+        &self.quota_names
+    }
+
+    /// The most requests that each limited user may have in progress at a proxy.
+    pub fn request_limits(&self) -> &BTreeMap<String, u32> {
+        &self.request_limits
     }
 
     /// The holds on history. Some may have expired (`crate::state::backup_state`).
@@ -364,7 +380,18 @@ impl PlacementState {
                 Some(limit) => _ = self.quotas.insert(prefix.clone(), limit),
                 None => _ = self.quotas.remove(&prefix),
             }
+            match quota.name.is_empty() {
+                true => _ = self.quota_names.remove(&prefix),
+                false => _ = self.quota_names.insert(prefix.clone(), quota.name),
+            }
             rows.push(StateRow::Quota(prefix));
+        }
+        for limit in set.request_limits {
+            match limit.requests {
+                0 => _ = self.request_limits.remove(&limit.user),
+                requests => _ = self.request_limits.insert(limit.user.clone(), requests),
+            }
+            rows.push(StateRow::RequestLimit(limit.user));
         }
         (PlacementApplyResult::Done, rows)
     }

@@ -1,5 +1,10 @@
-//! The prefixes of space quotas, and how the admin service and backups spell a quota: as a setting `quota "/shop/"`, whose value is the
-//! limit in bytes.
+//! The prefixes of space quotas, and how the admin service and backups spell quotas and request limits as settings.
+//!
+//! | Setting | Value |
+//! |---|---|
+//! | `quota "/shop/"` | The prefix's limit in bytes |
+//! | `quota-name "/shop/"` | The name of that quota |
+//! | `limit "shop-1"` | The user's limit of requests in progress |
 //!
 //! Backups contain these names, so the spelling is a stored format. The quotes make a bundle hide the prefix, like any key in a text.
 
@@ -7,28 +12,36 @@ use bytes::Bytes;
 
 use crate::key::{KeyRange, prefix_end};
 
-/// How the names of all such settings begin.
-pub const SETTING_PREFIX: &str = "quota \"";
+/// How the names of the three kinds of settings begin.
+pub const QUOTA: &str = "quota \"";
+pub const QUOTA_NAME: &str = "quota-name \"";
+pub const REQUEST_LIMIT: &str = "limit \"";
 
-/// Whether a setting is a quota.
+/// Whether a setting is of one of these kinds.
 pub fn is_setting(name: &str) -> bool {
-    name.starts_with(SETTING_PREFIX)
+    [QUOTA, QUOTA_NAME, REQUEST_LIMIT].iter().any(|kind| name.starts_with(kind))
 }
 
+/// The name of the setting of a `kind` for a prefix or a user.
+pub fn setting_of(kind: &str, subject: &[u8]) -> String {
+    format!("{kind}{}\"", escape(subject))
+}
+
+/// The name of a quota's setting.
 pub fn setting_name(prefix: &[u8]) -> String {
-    format!("{SETTING_PREFIX}{}\"", escape(prefix))
+    setting_of(QUOTA, prefix)
 }
 
-/// The prefix in the name of a setting. Each prefix has only one name, so any other spelling gives `None`.
-pub fn prefix_of(name: &str) -> Option<Bytes> {
-    let mut parts = name.strip_prefix(SETTING_PREFIX)?.strip_suffix('"')?.split("\\x");
+/// The prefix or user in the name of a setting of a `kind`. Each has only one name, so any other spelling gives `None`.
+pub fn subject_of(kind: &str, name: &str) -> Option<Bytes> {
+    let mut parts = name.strip_prefix(kind)?.strip_suffix('"')?.split("\\x");
     let mut prefix = parts.next()?.as_bytes().to_vec();
     for part in parts {
         let (digits, rest) = part.split_at_checked(2)?;
         prefix.push(u8::from_str_radix(digits, 16).ok()?);
         prefix.extend_from_slice(rest.as_bytes());
     }
-    (setting_name(&prefix) == name).then(|| prefix.into())
+    (setting_of(kind, &prefix) == name).then(|| prefix.into())
 }
 
 /// A prefix as text that commands accept. Quotes, backslashes and bytes outside printable ASCII are `\xNN`.
@@ -58,15 +71,17 @@ mod tests {
     fn every_prefix_has_exactly_one_name() {
         assert_eq!(setting_name(b"/shop/\"\xff"), r#"quota "/shop/\x22\xff""#);
         for name in ["replicas", "quota \"", "quota \"a", r#"quota "\x61""#, r#"quota "\xFF""#, "quota \"\\xé\""] {
-            assert_eq!(prefix_of(name), None, "{name}");
+            assert_eq!(subject_of(QUOTA, name), None, "{name}");
         }
         let mut rng = TestRng::new(1);
         for _ in 0..10_000 {
             let length = rng.roll(8);
             let prefix: Vec<u8> = (0..length).map(|_| rng.choose(b"\\x5c\"2+\0\xff")).collect();
-            assert_eq!(prefix_of(&setting_name(&prefix)).as_deref(), Some(&prefix[..]));
-            let name = format!("{SETTING_PREFIX}{}\"", String::from_utf8_lossy(&prefix));
-            assert!(prefix_of(&name).is_none_or(|parsed| setting_name(&parsed) == name), "{name}");
+            let [kind, other] = [(); 2].map(|()| rng.choose(&[QUOTA, QUOTA_NAME, REQUEST_LIMIT]));
+            let parsed = subject_of(other, &setting_of(kind, &prefix));
+            assert_eq!(parsed.as_deref(), (kind == other).then_some(&prefix[..]));
+            let name = format!("{kind}{}\"", String::from_utf8_lossy(&prefix));
+            assert!(subject_of(kind, &name).is_none_or(|parsed| setting_of(kind, &parsed) == name), "{name}");
         }
     }
 }

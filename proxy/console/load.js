@@ -4,11 +4,13 @@ import { address, folderLink, link, paged, period, periodChoice, valueLink } fro
 import { HIDDEN, clientLink, clientName, gaps, prefixLink, prefixTitle, suspectList } from "./insight.js";
 import { part, query, values } from "./live.js";
 import { bar, el, facts, keyLabel, section, table } from "./page.js";
+import { limitSection } from "./quotas.js";
 import { REQUESTS_MAX, slowTable } from "./slow.js";
 import { clock, comparable, fromBase64, keyBytes, keyText, percent, rangeText, rate, size, visible } from "./text.js";
 
 const PERIODS = [["", "30 s"], ["300", "5 min"], ["900", "15 min"], ["3600", "1 h"]];
 const ROWS = 10;
+const FIGURES = ["cost", "requests", "writes", "conflicts", "keys", "bytes"];
 
 /** @param {LoadSource} source */
 const keyOf = ({ name }) => keyText(fromBase64(name));
@@ -24,8 +26,9 @@ export function show() {
   if (client || key || prefix) return showOne({ client, user, key, prefix });
   const answer = query("Load", { period: period() }).get();
   return [heading("Load by source"), gaps(answer), figures(answer, answer.sources?.total), lists(answer, answer.sources || {}),
-    el("p", { class: "note" }, "Estimated from a sample. Shares are weighted by cost, so a large range read counts more than a get. "
-      + "The console's own requests are excluded.")];
+    el("p", { class: "note" }, "Estimated from a sample. A row is a lower bound, and the row (others) has the rest. Shares are weighted by cost, so a large range read counts more than a get. "
+      + "The console's own requests are excluded."),
+    limitSection()];
 }
 
 /** @param {{client?: string, user?: string, key?: string, prefix?: string}} subject A client with its user, a key, or a prefix. */
@@ -60,7 +63,7 @@ function showOne({ client, user, key, prefix }) {
 }
 
 /** Users whose names are hidden look like one client. @param {LoadSource[]} sources @returns {LoadSource | undefined} */
-const sumOf = (sources) => sources[0] && { ...sources[0], ...Object.fromEntries(["cost", "requests", "writes", "conflicts", "keys", "bytes"]
+const sumOf = (sources) => sources[0] && { ...sources[0], ...Object.fromEntries(FIGURES
   .map((field) => [field, String(sources.reduce((sum, source) => sum + Number(source[field] || 0), 0))])) };
 
 /** The figures of keys and watches are those of all clients, so a client's page only names them. @param {LoadSource[]} keys @param {LoadSource[]} watches */
@@ -102,22 +105,28 @@ const figures = (answer, source = {}) => facts([
 ].filter(Boolean));
 
 /** A table for each list that is not empty. @param {LoadResponse} answer @param {LoadSources} sources */
-function lists(answer, { clients, users, prefixes, keys, watches }) {
-  /** @type {[string, string, LoadSource[], (source: LoadSource) => unknown][]} */
+function lists(answer, { clients, users, prefixes, keys, watches, total, watch_total }) {
+  /** @type {[string, string, LoadSource[], (source: LoadSource) => unknown, LoadSource?][]} */
   const kinds = [
-    ["Clients", "clients", clients, (source) => clientLink(source, chosenTime())],
-    ["Users", "users", users, (source) => visible(nameOf(source))],
-    ["Prefixes", "prefixes", prefixes, (source) => prefixLink(source.name, chosenTime())],
+    ["Clients", "clients", clients, (source) => clientLink(source, chosenTime()), total],
+    ["Users", "users", users, (source) => visible(nameOf(source)), total],
+    ["Prefixes", "prefixes", prefixes, (source) => prefixLink(source.name, chosenTime()), total],
     ["Written keys", "keys", keys, keyLink],
-    ["Watches", "watches", watches, watchLabel],
+    ["Watches", "watches", watches, watchLabel, watch_total],
   ];
-  return kinds.map(([title, name, rows = [], label]) => rows.length > 0 && section(title, paged(rows, (page) => table([
-    ["", (source) => label(source) || (source.hidden ? HIDDEN : "(none)"), "wide name"],
+  return kinds.map(([title, name, rows = [], label, sum]) => rows.length > 0 && section(title, paged(rows, (page) => table([
+    ["", (source) => (rows.includes(source) ? label(source) : "(others)") || (source.hidden ? HIDDEN : "(none)"), "wide name"],
     ["Share", (source) => [bar(loadPercent(answer, source), 100), percent(loadPercent(answer, source))]],
     [rows === watches ? "Responses/s" : "Requests/s", (source) => rate(perSecond(answer, source.requests)), "number"],
     ["Conflicts/s", (source) => source.conflicts && rate(perSecond(answer, source.conflicts)), "number"],
     [rows === watches ? "Events/s" : "Keys/s", (source) => source.keys && rate(perSecond(answer, source.keys)), "number"],
     ["Bytes/s", (source) => size(perSecond(answer, source.bytes)), "number"],
     ["Typical request", (source) => [source.method, " ", rows !== clients && !address().query.client && clientLink(source, chosenTime())], "name"],
-  ], page, "", "cards"), { name, length: ROWS })));
+  ], [...page, ...others(sum, page)], "", "cards"), { name, length: ROWS })));
+}
+
+/** A row for the part of `sum` that is in none of the rows, if there is any. @param {LoadSource | undefined} sum @param {LoadSource[]} rows @returns {LoadSource[]} */
+function others(sum, rows) {
+  const rest = (/** @type {string} */ field) => Math.max(0, rows.reduce((left, row) => left - Number(row[field] || 0), Number(sum?.[field] || 0)));
+  return rest("cost") > 0 ? [Object.fromEntries(FIGURES.filter(rest).map((field) => [field, String(rest(field))]))] : [];
 }

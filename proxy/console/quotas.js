@@ -1,9 +1,9 @@
-// The quotas of prefixes, fullest first, for the Prefixes screen.
+// The quotas of prefixes, fullest first, for the Prefixes screen; and the limits on users' requests, for the Load screen.
 
 import { link, paged } from "./address.js";
 import { part, query } from "./live.js";
 import { bar, el, keyLabel, section, table, tag } from "./page.js";
-import { comparable, fromBase64, keyText, size } from "./text.js";
+import { comparable, fromBase64, keyText, size, visible } from "./text.js";
 
 const STATES = { OK: ["ok", "good"], NEARLY_FULL: ["nearly full", "warning"], BLOCKED: ["blocked", "error"] };
 
@@ -25,9 +25,20 @@ const share = ({ used_bytes, limit_bytes }) => (limit_bytes ? Number(used_bytes 
 const listing = (quotas) => section("Quotas",
   paged([...quotas].sort((a, b) => share(b) - share(a)), (page) => table([
     ["Prefix", ({ prefix }) => keyLabel(keyText(fromBase64(prefix)), link("growth", {}, keyText(fromBase64(prefix)))), "wide"],
+    ["Name in metrics", (quota) => quota.id, "name"],
     ["On disk", (quota) => size(quota.used_bytes), "number"],
     ["Of that, history", (quota) => size(quota.history_bytes || 0), "number"],
     ["Limit", (quota) => size(quota.limit_bytes), "number"],
     ["State", (quota) => [bar(share(quota), 1, quota.state === "BLOCKED" ? "error" : ""),
       tag(STATES[quota.state]?.[0] || "not measured yet", STATES[quota.state]?.[1])]],
   ], page, "", "cards"), { name: "quotas", length: 10 }));
+
+/** Empty unless there are limits, and the user may see them. */
+export const limitSection = () => part(() => {
+  const { request_limits = [] } = query("QuotaList").get();
+  return request_limits.length > 0 && section("Request limits", paged(request_limits, (page) => table([
+    ["User", (limit) => visible(limit.user), "wide name"],
+    ["Requests in progress at each proxy", (limit) => String(limit.requests), "number"],
+    ["State", (limit) => tag(limit.inactive || "active", limit.inactive ? "warning" : "good")],
+  ], page, "", "cards"), { name: "limits", length: 10 }));
+}, () => null);

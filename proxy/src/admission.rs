@@ -10,6 +10,8 @@
 //! A *lane* is a concurrency limit with a fair queue. A proxy has one lane for each store and [`CallClass`], so a flooded store or a slow class
 //! delays no other. A call in progress holds one of its lane's *slots*. A lane is *closed*, which means limited, only by measured
 //! [`Saturation`], never by the latency of calls (`docs/decisions/0009-admission-control.md`).
+//!
+//! A user with a request limit also has [lanes of its own](AdmissionLane::of_user), which its calls pass first. Their limit is fixed.
 
 mod fair_queue;
 mod limit;
@@ -84,6 +86,8 @@ pub struct AdmissionLane {
 
 struct LaneState {
     limit: ConcurrencyLimit,
+    /// In a user's lane, the limit that an administrator has set. Such a lane is never saturated, so `limit` admits every call.
+    fixed_limit: Option<usize>,
     /// The waiting calls. When its turn comes, a call is sent the number of the current period.
     queue: FairQueue<oneshot::Sender<u64>>,
     next_check: Instant,
@@ -195,6 +199,7 @@ impl AdmissionLane {
         let now = batch::now();
         let state = LaneState {
             limit: ConcurrencyLimit::new(class, now),
+            fixed_limit: None,
             queue: FairQueue::default(),
             next_check: now,
             last_store: store,
@@ -203,6 +208,18 @@ impl AdmissionLane {
             queued_since: None,
         };
         Arc::new(Self { store, class, saturation, state: Mutex::new(state) })
+    }
+
+    /// A lane for the calls of one user. They must all [`enter`](Self::enter) it, with flows [of any host](FlowKey::of_any_host).
+    pub fn of_user() -> Arc<Self> {
+        Self::new(StoreId::INVALID, CallClass::Get, Arc::new(|_| Saturation::default()))
+    }
+
+    /// Sets the limit of a user's lane. `None` admits all calls.
+    pub fn set_fixed_limit(&self, calls_max: Option<usize>) {
+        let mut state = self.state.lock();
+        state.fixed_limit = calls_max;
+        state.admit();
     }
 
     /// Takes a slot without queueing, if one is free. A connection with few `calls` in progress may exceed the limit a little, so that it need not
@@ -238,19 +255,22 @@ impl AdmissionLane {
         deadline: Instant,
         is_crowded: bool,
     ) -> Result<AdmissionSlot, Rejected> {
-        let (mut queued, arrived, mut last_start) = {
+        let (mut queued, arrived, mut last_start, is_fixed) = {
             let (mut state, now) = (self.state.lock(), Instant::now());
             state.limit.on_arrival(deadline - now);
             self.advance(&mut state, now);
             let (ahead, last_start) = (state.queue.ahead(flow), state.limit.last_start(now, deadline));
             let (time, has_waited) = (deadline - now, state.queued_since.map_or(Duration::ZERO, |since| now - since));
+            let is_fixed = state.fixed_limit.is_some();
             let is_late = match is_recent(state.rejected, now) {
+                // A user's calls are of all classes, so their throughput predicts nothing.
+                _ if is_fixed => false,
                 true => ahead > state.limit.served_within(last_start - now),
                 // A burst arrives before the capacity is known.
                 false => has_waited > time / BACKLOG_SHARE && state.limit.exceeds_capacity(ahead, time),
             };
             let is_excess = (is_late && ahead > LIMIT_MIN) || (is_crowded && 2 * ahead > state.queue.len());
-            if is_excess && state.limit.is_closed(now) {
+            if is_excess && (is_fixed || state.limit.is_closed(now)) {
                 return Err(state.reject(now));
             }
             let (sender, turn) = oneshot::channel();
@@ -260,11 +280,11 @@ impl AdmissionLane {
                 state.queued_since = Some(now);
                 tokio::spawn(Arc::clone(self).tick());
             }
-            (QueuedCall { lane: self, position: place, turn }, now, last_start)
+            (QueuedCall { lane: self, position: place, turn }, now, last_start, is_fixed)
         };
         loop {
             if let Ok(Ok(period)) = timeout_at(last_start, &mut queued.turn).await {
-                return Ok(self.slot(Some(period), Some(flow), deadline, true));
+                return Ok(self.slot(Some(period), Some(flow), deadline, !is_fixed));
             }
             // The throughput may not have been known when the call arrived.
             last_start = self.state.lock().limit.last_start(arrived, deadline);
@@ -275,7 +295,7 @@ impl AdmissionLane {
         drop(queued);
         let (mut state, now) = (self.state.lock(), Instant::now());
         self.advance(&mut state, now);
-        if state.limit.is_closed(now) {
+        if is_fixed || state.limit.is_closed(now) {
             return Err(state.reject(now));
         }
         Ok(self.slot(Some(state.limit.begin()), None, deadline, false))
@@ -327,7 +347,8 @@ impl AdmissionLane {
 impl LaneState {
     /// Gives the free slots to queued calls.
     fn admit(&mut self) {
-        while let Some(turn) = self.queue.pop_if(|held| self.limit.has_room_for(held)) {
+        let fixed_limit = self.fixed_limit.unwrap_or(usize::MAX);
+        while let Some(turn) = self.queue.pop_if(|held| held < fixed_limit && self.limit.has_room_for(held)) {
             // The receiver lives until its call has left the queue.
             _ = turn.send(self.limit.begin());
         }

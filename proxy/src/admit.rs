@@ -1,8 +1,10 @@
-//! What a decoded call waits for before it begins: its connection, its turn in a [lane](crate::admission), and memory.
+//! What a decoded call waits for before it begins: its [user's limit](user_limits), its connection, its turn in a
+//! [lane](crate::admission), and memory.
 //!
 //! A read may wait until its client's deadline, and its time limit starts afterwards. A write waits within its time limit (rule P4).
 
 pub(crate) mod memory_wait;
+pub(crate) mod user_limits;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -43,6 +45,8 @@ pub struct CallOrigin {
     pub backlog: Option<SocketBacklog>,
     /// Counts the call's response until it is sent. The service sets this when it responds.
     pub response: Option<UnsentResponse>,
+    /// The call's slot in its user's lane, if the user has a limit.
+    pub user_slot: Option<Box<AdmissionSlot>>,
 }
 
 /// The unread data of a connection that the proxy does not read fast enough, because it lacks CPU.
@@ -140,6 +144,14 @@ impl ProxyContext {
             (self.timeouts(request.metadata()), matches!(demand.class, CallClass::Write | CallClass::LargeWrite));
         let deadline = if is_write { timeouts.deadline } else { timeouts.client_deadline() };
         let _received = self.receive(demand.bytes)?;
+        if let Some(wait) = self.wait_for_user_slot(request, &demand, deadline) {
+            let queued = Instant::now();
+            wait.await?;
+            if !is_write {
+                deduct(request.metadata_mut(), queued.elapsed());
+                timeouts = self.timeouts(request.metadata());
+            }
+        }
         let store = demand.key.as_ref().and_then(|key| self.regions.first_store(key, demand.any_replica));
         let lane = self.admission.lane(store.unwrap_or(StoreId::INVALID), demand.class);
         let try_enter = |CallOrigin { client, backlog, .. }: &mut CallOrigin| {

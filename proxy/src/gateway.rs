@@ -84,12 +84,13 @@ pub async fn handle(
     let first = std::future::poll_fn(|context| responses.poll_next(context)).await;
     // A stream keeps no message for long.
     let kept_bytes = first.iter().flatten().filter(|_| !route.is_server_streaming).map(|message| message.len()).sum();
+    let slot = responses.slot.take();
     let response = if route.is_server_streaming {
         stream_response(route, first, responses)
     } else {
         unary_response(route, first, budget)
     };
-    response.map(|body| client_service.client().unsent.add(kept_bytes, false).attach(body, None))
+    response.map(|body| client_service.client().unsent.add(kept_bytes, false).holding(slot).attach(body, None))
 }
 
 /// The gRPC call for a request with these messages.

@@ -20,9 +20,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, timeout_at};
 use tonic::Status;
 
+use crate::admit::user_limits::UserLimits;
 use crate::config::ProxyConfig;
 use crate::context::quotas::Blocklist;
 use crate::metrics::member_metrics::{self, LeaderChangeTracker};
+use crate::request_recorder::quota_counters::QuotaCounters;
 use closure::Closure;
 use watch_delay::WatchDelay;
 
@@ -134,6 +136,10 @@ pub struct Heartbeater {
     asking: tokio::sync::Mutex<()>,
     /// When such a request last asked and got a response. Unlike a periodic heartbeat, that comes from a confirmed leader.
     confirmed: Mutex<Option<Instant>>,
+    /// Identifies the lists that `user_limits` and `quota_counters` follow. Locked while they change.
+    tenants_version: Mutex<u64>,
+    pub(crate) user_limits: UserLimits,
+    pub(crate) quota_counters: Arc<QuotaCounters>,
 }
 
 /// A restore through this proxy, until it is dropped.
@@ -177,6 +183,9 @@ impl Heartbeater {
             closure_signal: watch::Sender::new(None),
             asking: tokio::sync::Mutex::default(),
             confirmed: Mutex::default(),
+            tenants_version: Mutex::default(),
+            user_limits: UserLimits::default(),
+            quota_counters: Arc::default(),
         }
     }
 
@@ -317,6 +326,7 @@ impl Heartbeater {
         ProxyHeartbeatRequest {
             backup_revision: backup.map_or(0, |(revision, _)| revision),
             broken_invariants: invariant::count(),
+            tenants_version: Some(*self.tenants_version.lock()),
             lacks_users_ms: self.lacks_users_for.get().and_then(|source| source()).map(|time| time.as_millis() as u64),
             certificate: cert_expiry::status_at(self.placement.cluster_version()),
             held_back_region: held_back.map_or(0, |held_back| held_back.region.0),
@@ -339,6 +349,12 @@ impl Heartbeater {
 
     fn on_response(&self, response: &ProxyHeartbeatResponse, asked: Instant) -> Arc<ClusterStatus> {
         let now = Instant::now();
+        if let Some(tenants) = response.tenants.as_ref().filter(|_| asked >= self.status.load().asked) {
+            let mut version = self.tenants_version.lock();
+            self.user_limits.set(&tenants.limits);
+            self.quota_counters.set(&tenants.quotas);
+            *version = tenants.version;
+        }
         self.placement.set_members(&response.placement);
         self.placement.generations().set_removed(response.given_up.clone());
         self.status

@@ -1,4 +1,4 @@
-//! Records which calls are slow or fail, and which clients cause the load.
+//! Records which calls are slow or fail, which clients cause the load, and what each quota's keys are used for.
 //!
 //! The client port begins a [`CallRecording`] with each call, and lends it to the thread while the call is polled. Services [`annotate`] in
 //! it what the call is about, and the regions' client where its time goes ([`trace`]). A call that is served, and neither slow nor
@@ -6,12 +6,14 @@
 
 pub mod annotate;
 mod conflict;
+pub mod quota_counters;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_insight::load::{self, LoadSketches, NAME_BYTES_MAX, RequestUsage, SampleLabels, cut, cut_text};
 use braid_insight::slow_requests::{RequestPhase, SlowestRequests, fit};
+use braid_proto::error;
 use braid_proto::pb::{Failure, LoadSources, SlowRequest};
 use braid_store_client::trace::{self, RequestTrace};
 use braid_world::clocks::MonotonicTime;
@@ -22,6 +24,7 @@ use tonic::Code;
 use crate::config::ProxyConfig;
 use crate::metrics::call_metrics::{MeasuredCall, code_name};
 use annotate::CallAnnotations;
+use quota_counters::{QuotaCounters, QuotaUse};
 
 /// What a proxy has recorded in the current step.
 pub struct RequestRecorder {
@@ -32,11 +35,12 @@ pub struct RequestRecorder {
     /// A copy of [`LoadSketches::stride`].
     stride: AtomicU64,
     connections: AtomicU64,
+    quotas: Arc<QuotaCounters>,
 }
 
 impl RequestRecorder {
     /// Has recorded nothing yet.
-    pub fn new(config: &ProxyConfig) -> Arc<Self> {
+    pub fn new(config: &ProxyConfig, quotas: Arc<QuotaCounters>) -> Arc<Self> {
         Arc::new(Self {
             is_on: config.record_requests,
             slow_us_min: u64::try_from(config.slow_request.as_micros()).unwrap_or(u64::MAX),
@@ -44,6 +48,7 @@ impl RequestRecorder {
             sketches: Mutex::default(),
             stride: AtomicU64::new(0),
             connections: AtomicU64::new(0),
+            quotas,
         })
     }
 
@@ -163,9 +168,18 @@ impl CallRecording {
             annotations.count(&usage);
         }
         let requests = &annotations.meter.requests;
+        // Otherwise anybody could raise a tenant's bill by naming its keys.
+        let is_stranger =
+            matches!(code, Code::PermissionDenied | Code::Unauthenticated) || message == error::USER_EMPTY.message;
+        if !is_stranger {
+            let (received_bytes, sent_bytes) = (annotations.request_bytes, annotations.response.bytes);
+            let failures = u64::from(!call.is_served(code));
+            requests.quotas.add(&annotations.key, QuotaUse { requests: 1, failures, received_bytes, sent_bytes });
+        }
         if took_us > requests.slow_us_min {
             let details = || details(&annotations, &trace, took_us, code);
-            requests.slowest.lock().offer(&annotations.meter.host, annotations.method, took_us, details);
+            let user = cut_text(annotations.user.as_deref().unwrap_or_default());
+            requests.slowest.lock().offer(&annotations.meter.host, &user, annotations.method, took_us, details);
         }
     }
 }
@@ -176,7 +190,6 @@ fn details(annotations: &CallAnnotations, trace: &RequestTrace, took_us: u64, co
         unix_ms: MonotonicTime::monotonic().0 / 1_000_000,
         phases: Some(fit(&trace.phases, took_us, RequestPhase::Proxy)),
         code: code_name(code).to_owned(),
-        user: cut_text(annotations.user.as_deref().unwrap_or_default()),
         // Copies, because the keys share their memory with the values of the request.
         key: Bytes::copy_from_slice(cut(&annotations.key)),
         range_end: Bytes::copy_from_slice(cut(&annotations.range_end)),

@@ -263,6 +263,23 @@ tests:
   - expr: *firing
     eval_time: 33m
     exp_samples: [{labels: '{alertname="BraidQuotaNearlyFull"}', value: 1}, {labels: '{alertname="BraidQuotaExceeded"}', value: 1}]
+# A tenant's requests fail at one of two proxies. Another tenant has few failures, and a third one is idle.
+- interval: 1m
+  input_series:
+  - {series: 'braid_quota_requests_total{job="braid",instance="n1",quota="shop"}', values: '0+60x40'}
+  - {series: 'braid_quota_failures_total{job="braid",instance="n1",quota="shop"}', values: '0x10 30+30x29'}
+  - {series: 'braid_quota_requests_total{job="braid",instance="n2",quota="shop"}', values: '0+60x40'}
+  - {series: 'braid_quota_failures_total{job="braid",instance="n2",quota="shop"}', values: '0x40'}
+  - {series: 'braid_quota_requests_total{job="braid",instance="n1",quota="mail"}', values: '0+60x40'}
+  - {series: 'braid_quota_failures_total{job="braid",instance="n1",quota="mail"}', values: '0+1x40'}
+  - {series: 'braid_quota_requests_total{job="braid",instance="n1",quota="0a"}', values: '0x40'}
+  - {series: 'braid_quota_failures_total{job="braid",instance="n1",quota="0a"}', values: '0x40'}
+  promql_expr_test:
+  - {expr: *firing, eval_time: 19m}
+  - expr: ALERTS{alertstate="firing"}
+    eval_time: 25m
+    exp_samples:
+    - {labels: 'ALERTS{alertname="BraidQuotaRequestsFail",alertstate="firing",job="braid",quota="shop",severity="warning"}', value: 1}
 # Replicas differ.
 - interval: 1m
   input_series:

@@ -3,6 +3,7 @@
 mod connection_memory;
 mod disk_space;
 mod full_disk;
+mod limits;
 mod long_names;
 mod many_leases;
 mod many_regions;

@@ -130,6 +130,11 @@ def configure(cluster: Cluster) -> list[Check]:
         cluster.change("quota", "set", "/blocked\\xff/", "--bytes=0")
         quotas = [{"prefix": "/shop/", "limit_bytes": 8 << 30, "state": "ok"}, {"prefix": "/blocked\\xff/", "limit_bytes": 0, "state": "blocked"}]
         checks.append(admin_check(cluster, {"quotas": quotas}, "quota", "list"))
+    if program.has("admin limit"):
+        cluster.change("quota", "set", "/shop/", "--name=shop")
+        cluster.change("limit", "set", "shop-1", "--requests=4")
+        checks.append(admin_check(cluster, {"quotas": [{"prefix": "/shop/", "name": "shop"}]}, "quota", "list"))
+        checks.append(admin_check(cluster, {"limits": [{"user": "shop-1", "requests": 4}]}, "limit", "list"))
     return checks
 
 

@@ -9,7 +9,7 @@ use braid_insight::calls::HighFailureRate;
 use braid_insight::vitals::ProxySaturation;
 use braid_planner::{RegionMap, RegionView, SchedulerSettings, StoreAvailability, StoreView};
 use braid_proto::id::{PeerId, StoreId};
-use braid_proto::pb::{Guards, Peer};
+use braid_proto::pb::{Guards, Peer, Suspect};
 use braid_world::sabotage;
 use tokio::time::Instant;
 
@@ -77,6 +77,8 @@ pub struct RecentReports {
     /// The calls that fail, if they are many.
     pub failing: Option<HighFailureRate>,
     pub proxies: ProxySaturation,
+    /// The user whose load slows the others.
+    pub heavy_user: Option<Suspect>,
 }
 
 /// The access lists of the processes that have answered, by the address of their peer port.

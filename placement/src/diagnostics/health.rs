@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_control::pb::{HealthResponse, MemberState};
+use braid_proto::cluster_version::Gate;
 use braid_proto::election_timing;
 use braid_proto::id::{StoreId, Term};
 use braid_world::backoff::Backoff;
@@ -99,7 +100,13 @@ const CHECKS: [HealthCheckFn; 32] = [
 /// The process is stopping.
 pub async fn fetch_recent(insight: &Arc<InsightService>) -> Result<RecentReports, Status> {
     let (_, Some(term)) = insight.context.header() else { return Ok(RecentReports::default()) };
+    // Gate::Since0_8: a proxy of 0.7.0 would show the user's name to every administrator.
+    let limits = insight
+        .context
+        .replica
+        .read(|state| state.cluster_version().allows(Gate::Since0_8).then(|| state.request_limits().clone()));
     insight::query_view(insight, term, |view| RecentReports {
+        heavy_user: limits.and_then(|limits| view.heavy_user(|user| limits.contains_key(user))),
         failing: view.failing(),
         proxies: view.proxy_saturation(),
     })

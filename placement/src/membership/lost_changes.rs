@@ -46,7 +46,7 @@ fn summarize(state: &PlacementState, applied_index: u64) -> StateSummary {
     // Members of neighbouring releases compare their checksums, so these texts and their order are fixed.
     let mut settings = Vec::from_iter(state.scheduling().paused.iter().cloned());
     let mut values = state.scheduling().settings.clone();
-    values.extend(quotas::settings::listed(state.quotas()).into_iter().map(|quota| (quota.name, quota.value)));
+    values.extend(quotas::settings::listed(state).into_iter().map(|quota| (quota.name, quota.value)));
     settings.extend(values.iter().map(|(name, value)| format!("{name}={value}")));
     for record in state.stores() {
         let id = record.store.id;
@@ -111,9 +111,9 @@ mod tests {
         state.apply(Op::ChangeNotes(ChangeNotes { added, removed: Vec::new() }));
         state.apply(Op::AdmitStore(AdmitStore { name: "n1".to_owned(), ..Default::default() }));
         assert_eq!(summarize(&state, 0), before);
-        let quotas = vec![QuotaLimit { prefix: "/a/".into(), limit_bytes: Some(0) }];
+        let quotas = vec![QuotaLimit { prefix: "/a/".into(), limit_bytes: Some(0), ..Default::default() }];
         let evict = SetStore { store_id: 1, evict_leaders: Some(true), ..Default::default() };
-        for change in [pause("hot"), Op::SetQuotas(SetQuotas { quotas }), Op::SetStore(evict)] {
+        for change in [pause("hot"), Op::SetQuotas(SetQuotas { quotas, ..Default::default() }), Op::SetStore(evict)] {
             let before = summarize(&state, 0);
             state.apply(change);
             assert_eq!(lost(&summarize(&state, 1), &before, None), ["other settings of schedulers or stores"]);

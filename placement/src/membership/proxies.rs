@@ -35,6 +35,7 @@ use crate::context::event_log::event;
 use crate::context::{LeaderCache, PlacementContext};
 use crate::membership::change;
 use crate::membership::readiness::{self, ProcessRef};
+use crate::quotas;
 use crate::state::{PROXIES_KEPT_MAX, PlacementState};
 use crate::stores::liveness::{LivenessTracker, PROXY_DOWN, member};
 
@@ -94,7 +95,9 @@ pub async fn on_heartbeat(
             tracing::debug!(?marked, "failed to record that a new member is ready; its next heartbeat repeats that");
         }
     }
-    ProxyHeartbeatResponse { not_led, ..response }
+    let tenants =
+        beat.tenants_version.and_then(|known| context.replica.read(|state| quotas::calls::tenants(state, known)));
+    ProxyHeartbeatResponse { not_led, tenants, ..response }
 }
 
 /// What the proxy in `process` is told about the cluster.

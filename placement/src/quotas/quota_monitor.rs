@@ -1,6 +1,7 @@
 //! Keeps the leader's quotas up to date, and publishes them as metrics and events, together with the holds on history that stores have ended.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use braid_control::pb::HistoryHold;
 use braid_proto::id::Term;
@@ -10,18 +11,30 @@ use braid_proto::pb::{ClusterEvent, Quota};
 use braid_proto::quota::escape;
 use braid_world::world;
 use bytes::Bytes;
-use metrics::gauge;
+use prometheus::{GaugeVec, register_gauge_vec};
 use tokio::time::Instant;
 
 use crate::context::event_log::{ClusterEventLog, event};
 use crate::context::{LeaderCache, PlacementContext};
+use crate::quotas::calls;
 use crate::state::backup_state;
 
-/// What was published in this term. The recorder cannot delete series, so they are set to 0 when a quota or the term ends.
+/// These use the crate `prometheus`, because `metrics` cannot end a series.
+static GAUGES: LazyLock<[GaugeVec; 3]> = LazyLock::new(|| {
+    [
+        ("braid_quota_used_bytes", "Usage of a quota."),
+        ("braid_quota_limit_bytes", "Limit of a quota."),
+        ("braid_quota_blocked", "1 while a quota rejects puts."),
+    ]
+    .map(|(name, help)| register_gauge_vec!(name, help, &["quota"]).expect("the name is fine and taken once"))
+});
+
+/// What was published in this term. A quota's series end with the quota, its id, or the term.
 #[derive(Default)]
 pub struct QuotaMonitor {
     published: BTreeMap<Bytes, Quota>,
-    evaluations: u64,
+    /// The tracker's count of evaluations, and the version of the ids.
+    versions: (u64, u64),
 }
 
 /// Brings the leader's quotas up to date.
@@ -51,10 +64,11 @@ pub fn ended_holds(context: &PlacementContext, leader_cache: &LeaderCache) -> Ve
 
 /// The leader's quotas, each with the id under which metrics have it.
 pub fn with_ids(context: &PlacementContext, leader_cache: &LeaderCache) -> Vec<Quota> {
-    let quotas = leader_cache.quotas.quotas().iter();
-    context
-        .replica
-        .read(|state| quotas.map(|quota| Quota { id: state.quota_id(&quota.prefix), ..quota.clone() }).collect())
+    context.replica.read(|state| {
+        let name = |quota: &Quota| state.quota_names().get(&quota.prefix).cloned().unwrap_or_default();
+        let listed = |quota: &Quota| Quota { id: state.quota_id(&quota.prefix), name: name(quota), ..quota.clone() };
+        leader_cache.quotas.quotas().iter().map(listed).collect()
+    })
 }
 
 impl QuotaMonitor {
@@ -63,27 +77,25 @@ impl QuotaMonitor {
         let mut leader_cache = context.leader_cache(term);
         update(context, &mut leader_cache);
         record_ended_holds(&context.event_log, term, ended_holds(context, &leader_cache));
-        let evaluations = leader_cache.quotas.evaluations();
-        if std::mem::replace(&mut self.evaluations, evaluations) == evaluations {
+        let versions = (leader_cache.quotas.evaluations(), context.replica.read(calls::tenants_version));
+        if std::mem::replace(&mut self.versions, versions) == versions {
             return;
         }
-        let mut before = std::mem::take(&mut self.published);
+        let before = std::mem::take(&mut self.published);
         let mut changed = Vec::new();
         let quotas = with_ids(context, &leader_cache);
         for quota in &quotas {
-            let known = before.remove(&quota.prefix);
-            if let Some(renamed) = known.as_ref().filter(|known| known.id != quota.id) {
-                set_gauges(&renamed.id, &Quota::default());
-            }
-            if known.as_ref() != Some(quota) {
-                set_gauges(&quota.id, quota);
+            let known = before.get(&quota.prefix);
+            if known != Some(quota) {
+                set_gauges(quota);
             }
             if known.is_none_or(|known| known.state != quota.state) {
                 changed.push(quota);
             }
             self.published.insert(quota.prefix.clone(), quota.clone());
         }
-        before.values().for_each(|removed| set_gauges(&removed.id, &Quota::default()));
+        let ids: BTreeSet<&String> = quotas.iter().map(|quota| &quota.id).collect();
+        before.values().filter(|quota| !ids.contains(&quota.id)).for_each(remove_gauges);
         if !changed.is_empty() {
             record_events(&context.event_log, term, &changed);
         }
@@ -92,16 +104,19 @@ impl QuotaMonitor {
 
 impl Drop for QuotaMonitor {
     fn drop(&mut self) {
-        self.published.values().for_each(|quota| set_gauges(&quota.id, &Quota::default()));
+        self.published.values().for_each(remove_gauges);
     }
 }
 
 /// Metrics need no login, so they have the quota's id instead of its prefix.
-fn set_gauges(id: &str, quota: &Quota) {
-    let id = id.to_owned();
-    gauge!("braid_quota_used_bytes", "quota" => id.clone()).set(quota.used_bytes as f64);
-    gauge!("braid_quota_limit_bytes", "quota" => id.clone()).set(quota.limit_bytes as f64);
-    gauge!("braid_quota_blocked", "quota" => id).set(f64::from(u8::from(quota.state() == State::Blocked)));
+fn set_gauges(quota: &Quota) {
+    let values = [quota.used_bytes, quota.limit_bytes, u64::from(quota.state() == State::Blocked)];
+    GAUGES.iter().zip(values).for_each(|(gauge, value)| gauge.with_label_values(&[&quota.id]).set(value as f64));
+}
+
+fn remove_gauges(quota: &Quota) {
+    // Another member in this process may have removed the series.
+    GAUGES.iter().for_each(|gauge| _ = gauge.remove_label_values(&[&quota.id]));
 }
 
 /// Records each of `texts` once, whichever leader notices it.

@@ -43,7 +43,7 @@ pub fn list(context: &PlacementContext, term: Term) -> (Vec<SchedulerState>, Vec
     (schedulers.collect(), settings)
 }
 
-/// All settings, including quotas.
+/// All settings, including quotas and request limits.
 pub fn settings(context: &PlacementContext, term: Term) -> Vec<SettingState> {
     // What an administrator has set is shown also while there are too few servers for it.
     let mut shown = context.leader_cache(term).dispatch.settings().clone();
@@ -55,7 +55,7 @@ pub fn settings(context: &PlacementContext, term: Term) -> Vec<SettingState> {
         about: setting.about(),
         default_value: setting.value(&defaults),
     });
-    let quotas = context.replica.read(|state| quotas::settings::listed(state.quotas()));
+    let quotas = context.replica.read(quotas::settings::listed);
     settings.chain(quotas).collect()
 }
 
@@ -74,18 +74,18 @@ fn describe_paused(planner: &Planner, kind: SchedulerKind, defaults_paused: &[St
     format!("{}; if resumed: {}", texts::paused(kind, defaults_paused), planner.propose(kind, now_ms).message)
 }
 
-/// Pauses and resumes schedulers, and changes settings and quotas. Nothing changes if any part of the request is invalid.
+/// Pauses and resumes schedulers, and changes settings, quotas and request limits. Nothing changes if any part of the request is invalid.
 pub async fn set(context: &PlacementContext, term: Term, mut request: SchedulerSetRequest) -> Result<(), AdminFailure> {
-    let limits = quotas::settings::take(&mut request.settings)?;
+    let limits = quotas::settings::take(&mut request.settings);
     if limits.is_empty() {
         return set_scheduling(context, term, request).await;
     }
     if request != SchedulerSetRequest::default() {
-        context.replica.read(|state| quotas::settings::check(state.quotas(), &limits))?;
+        context.replica.read(|state| quotas::settings::entry(state, &limits))?;
         // CRASH: the settings without the quotas. Safe: the caller gets no confirmation, and can repeat the request.
         set_scheduling(context, term, request).await?;
     }
-    crate::quotas::calls::set(context, term, limits).await
+    crate::quotas::calls::set(context, term, &limits).await
 }
 
 async fn set_scheduling(

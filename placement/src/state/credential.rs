@@ -38,9 +38,11 @@ impl PlacementState {
         }
     }
 
-    /// The id that stands for the prefix of a quota in metrics. Without the credential, a guessed prefix cannot be checked against it.
+    /// The id that stands for the prefix of a quota in metrics: the quota's name, or else a hash. Without the credential, a guessed
+    /// prefix cannot be checked against the hash.
     pub fn quota_id(&self, prefix: &[u8]) -> String {
-        hex::encode(&sign(self.peer_credential().as_bytes(), prefix).as_ref()[..QUOTA_ID_BYTES])
+        let hash = || hex::encode(&sign(self.peer_credential().as_bytes(), prefix).as_ref()[..QUOTA_ID_BYTES]);
+        self.quota_names.get(prefix).cloned().unwrap_or_else(hash)
     }
 
     /// Stores or drops the credential after an entry. Returns its row if that has changed.

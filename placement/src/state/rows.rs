@@ -9,6 +9,7 @@
 //! | `p`                      | `StoredScheduling` | paused schedulers, changed settings            |
 //! | `n`                      | `StoredNotes`      | the planner's notes for the next leader        |
 //! | `q`, prefix              | `QuotaLimit`       | a quota                                        |
+//! | `t`, user                | `RequestLimit`     | a user's request limit, from version 0.8 on    |
 //! | `s`, store id, 8 bytes   | `StoredStore`      | a store                                        |
 //! | `y`, member id, 8 bytes  | `ProxyMember`      | a proxy in the clients' member list            |
 //! | `w`                      | `StoredWindow`     | the sequencer's window                         |
@@ -22,7 +23,7 @@
 //! | `e`                      | `StoredCredential` | the credential of peer ports                   |
 //! | `a`, `o`, `u`            | see `braid_auth`   | roles and users                                |
 //!
-//! Ids are big-endian. Only `j` and rows of quotas, proxies, roles and users are ever deleted. New keys sort after `c`, so
+//! Ids are big-endian. Only `j` and rows of quotas, limits, proxies, roles and users are ever deleted. New keys sort after `c`, so
 //! that an older release reads the format first, and says what is wrong.
 //!
 //! | Format | Cluster version | Rows |
@@ -41,7 +42,7 @@ use braid_control::pb::{
 use braid_planner::handover_notes::HandoverNote;
 use braid_proto::cluster_version::ClusterVersion;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
-use braid_proto::pb::{ProxyMember, Region, Store};
+use braid_proto::pb::{ProxyMember, Region, RequestLimit, Store};
 use bytes::Bytes;
 use prost::Message;
 use thiserror::Error;
@@ -69,6 +70,8 @@ pub enum StateRow {
     Notes,
     /// `q`
     Quota(Bytes),
+    /// `t`
+    RequestLimit(String),
     /// `y`
     Proxy(u64),
     /// `s`
@@ -129,6 +132,7 @@ impl StateRow {
             StateRow::Upgrade => vec![b'g'],
             StateRow::Notes => vec![b'n'],
             StateRow::Quota(prefix) => [&b"q"[..], &prefix[..]].concat(),
+            StateRow::RequestLimit(user) => [&b"t"[..], user.as_bytes()].concat(),
             StateRow::Proxy(id) => with_id(b'y', *id),
             StateRow::Holds => vec![b'h'],
             StateRow::Restore => vec![b'k'],
@@ -155,6 +159,7 @@ impl StateRow {
             Some((b'j', [])) => Some(StateRow::StandbyMetadata),
             Some((b'f', [])) => Some(StateRow::ClosedBy),
             Some((b'q', prefix)) => Some(StateRow::Quota(Bytes::copy_from_slice(prefix))),
+            Some((b't', user)) => String::from_utf8(user.to_vec()).ok().map(StateRow::RequestLimit),
             Some((b'y', id)) => id.try_into().ok().map(|id| StateRow::Proxy(u64::from_be_bytes(id))),
             Some((b'w', [])) => Some(StateRow::Window),
             Some((b'x', [])) => Some(StateRow::Marks),
@@ -175,6 +180,7 @@ impl PlacementState {
         match row {
             StateRow::Users(name) => self.users.row(name).is_some(),
             StateRow::Quota(prefix) => self.quotas.contains_key(prefix),
+            StateRow::RequestLimit(user) => self.request_limits.contains_key(user),
             StateRow::Proxy(id) => self.proxies.contains_key(id),
             StateRow::StandbyMetadata => self.standby_metadata.is_some(),
             _ => true,
@@ -191,8 +197,13 @@ impl PlacementState {
                 StoredNotes { notes: self.notes.iter().map(HandoverNote::to_stored).collect() }.encode_to_vec()
             }
             StateRow::Quota(prefix) => {
-                let stored = |limit: &u64| QuotaLimit { prefix: prefix.clone(), limit_bytes: Some(*limit) };
+                let name = self.quota_names.get(prefix).cloned().unwrap_or_default();
+                let stored = |limit: &u64| QuotaLimit { prefix: prefix.clone(), limit_bytes: Some(*limit), name };
                 self.quotas.get(prefix).map(|limit| stored(limit).encode_to_vec()).unwrap_or_default()
+            }
+            StateRow::RequestLimit(user) => {
+                let stored = |&requests| RequestLimit { user: user.clone(), requests, ..RequestLimit::default() };
+                self.request_limits.get(user).map(|requests| stored(requests).encode_to_vec()).unwrap_or_default()
             }
             StateRow::Proxy(id) => self.proxies.get(id).map(Message::encode_to_vec).unwrap_or_default(),
             StateRow::Holds => HistoryHolds { holds: self.holds.clone() }.encode_to_vec(),
@@ -285,8 +296,15 @@ impl PlacementState {
                 self.notes = notes.collect::<Option<_>>().ok_or(StateRowError::Damaged(row))?;
             }
             StateRow::Quota(ref prefix) => match decode::<QuotaLimit>(&row, value)? {
-                QuotaLimit { prefix: stored, limit_bytes: Some(limit) } if stored == *prefix => {
+                QuotaLimit { prefix: stored, limit_bytes: Some(limit), name } if stored == *prefix => {
+                    self.quota_names.extend((!name.is_empty()).then(|| (stored.clone(), name)));
                     self.quotas.insert(stored, limit);
+                }
+                _ => return Err(StateRowError::Damaged(row)),
+            },
+            StateRow::RequestLimit(ref user) => match decode::<RequestLimit>(&row, value)? {
+                RequestLimit { user: stored, requests: requests @ 1.., .. } if stored == *user => {
+                    self.request_limits.insert(stored, requests);
                 }
                 _ => return Err(StateRowError::Damaged(row)),
             },

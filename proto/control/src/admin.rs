@@ -31,6 +31,9 @@ pub const CURSOR_FINDINGS: [&str; 2] = ["history_cursor", "history_cursor_ignore
 /// The kind of the health finding whose text names the user of a client's certificate.
 pub const CLIENT_CERTIFICATE_FINDING: &str = "client_certificate_expiry";
 
+/// The kind of the health finding whose text names a user that slows the others.
+pub const HEAVY_USER_FINDING: &str = "heavy_user";
+
 /// The requests and responses that [`admin_calls`](crate::admin_calls) names. Stores' reports share some of them.
 pub mod messages {
     pub use braid_proto::pb::{
@@ -74,7 +77,7 @@ macro_rules! admin_calls {
             scheduler_list(SchedulerListRequest) -> SchedulerListResponse: question, Freely;
             /// Pauses, resumes and configures schedulers. A late copy would undo a later change.
             scheduler_set(SchedulerSetRequest) -> SchedulerSetResponse: order, IfNotDone;
-            /// Quotas, and how much of each is used.
+            /// Quotas and how much of each is used, and request limits.
             quota_list(QuotaListRequest) -> QuotaListResponse: recent, Freely;
             /// Operators in progress, and those that have ended.
             operator_list(OperatorListRequest) -> OperatorListResponse: question, Freely;

@@ -21,8 +21,12 @@ const TRACKED_MAX: usize = 256;
 const REPORTED_MAX: usize = 16;
 /// Sources in each merged list.
 const MERGED_MAX: usize = 64;
+/// Sources in the list of users, reported or merged. Tenants are users, and a cluster may have many with similar loads.
+const USERS_MAX: usize = 128;
 /// So many of the [`lists`], the first ones, keep clients apart.
 const CLIENT_LISTS: usize = 3;
+/// The index of the users among the [`lists`].
+const USER_LIST: usize = 3;
 /// So many requests of a step are counted exactly.
 const EXACT_SAMPLES: u64 = 256;
 /// Requests of this cost are always sampled, and one small put in 256.
@@ -101,6 +105,7 @@ pub fn weight(cost: u64, stride: u64, serial: u64) -> Option<u64> {
 pub struct LoadSketches {
     samples: u64,
     total: LoadSource,
+    watch_total: Option<LoadSource>,
     clients: Sketch,
     users: Sketch,
     prefixes: Sketch,
@@ -121,6 +126,7 @@ impl LoadSketches {
         let mut load = usage.weighted(weight);
         if usage.is_watch {
             self.watches.add(names.key, names.range_end, names, &load);
+            add_figures(self.watch_total.get_or_insert_default(), &load);
             // In all other lists, these are requests that clients made, and keys that they read.
             (load.requests, load.keys) = (0, 0);
         } else if usage.is_write && names.range_end.is_empty() {
@@ -151,6 +157,7 @@ impl LoadSketches {
         self.keys.entries.retain(|_, entry| entry.samples > 2 || entry.samples == entry.source.requests);
         let mut sources = LoadSources {
             total: (self.samples > 0 || !self.unread.entries.is_empty()).then_some(self.total),
+            watch_total: self.watch_total,
             clients: self.clients.into_list(),
             users: self.users.into_list(),
             prefixes: self.prefixes.into_list(),
@@ -166,22 +173,35 @@ impl LoadSketches {
 
 /// Adds the load of another proxy or step. The lists stay bounded.
 pub fn merge(sum: &mut LoadSources, more: &LoadSources) {
-    if let Some(total) = &more.total {
-        add_figures(sum.total.get_or_insert_default(), total);
-    }
-    let LoadSources { total: _, clients, unread, client_prefixes, users, prefixes, keys, watches } = more;
+    let LoadSources { total, watch_total, clients, unread, client_prefixes, users, prefixes, keys, watches } = more;
+    total.iter().for_each(|total| add_figures(sum.total.get_or_insert_default(), total));
+    watch_total.iter().for_each(|total| add_figures(sum.watch_total.get_or_insert_default(), total));
     let others = [clients, unread, client_prefixes, users, prefixes, keys, watches];
     for (at, (list, other)) in lists(sum).into_iter().zip(others).enumerate() {
-        other.iter().take(MERGED_MAX).for_each(|source| merge_source(list, source, at < CLIENT_LISTS));
+        other.iter().take(USERS_MAX).for_each(|source| merge_source(list, source, at < CLIENT_LISTS));
     }
     truncate(sum, MERGED_MAX);
 }
 
-/// Orders each list by cost, and keeps its first `count` sources.
-pub fn truncate(sources: &mut LoadSources, count: usize) {
-    for list in lists(sources) {
+/// The part of `total` that is in none of the `listed` sources.
+pub fn others(total: &LoadSource, listed: &[LoadSource]) -> LoadSource {
+    let rest = |figure: fn(&LoadSource) -> u64| listed.iter().map(figure).fold(figure(total), u64::saturating_sub);
+    LoadSource {
+        cost: rest(|source| source.cost),
+        requests: rest(|source| source.requests),
+        writes: rest(|source| source.writes),
+        conflicts: rest(|source| source.conflicts),
+        keys: rest(|source| source.keys),
+        bytes: rest(|source| source.bytes),
+        ..LoadSource::default()
+    }
+}
+
+/// Orders each list by cost, and keeps its first `count` sources, or [`USERS_MAX`] users.
+fn truncate(sources: &mut LoadSources, count: usize) {
+    for (at, list) in lists(sources).into_iter().enumerate() {
         list.sort_by_key(|source| Reverse(source.cost));
-        list.truncate(count);
+        list.truncate(if at == USER_LIST { USERS_MAX } else { count });
         list.shrink_to_fit();
     }
 }
@@ -206,7 +226,8 @@ pub fn prefix(key: &[u8]) -> &[u8] {
 }
 
 pub fn lists(sources: &mut LoadSources) -> [&mut Vec<LoadSource>; 7] {
-    let LoadSources { total: _, clients, unread, client_prefixes, users, prefixes, keys, watches } = sources;
+    let LoadSources { total: _, watch_total: _, clients, unread, client_prefixes, users, prefixes, keys, watches } =
+        sources;
     [clients, unread, client_prefixes, users, prefixes, keys, watches]
 }
 
@@ -383,6 +404,26 @@ mod tests {
         }
         assert_eq!((sum.clients.len(), sum.clients[0].requests), (MERGED_MAX, 200));
         assert_eq!((sum.prefixes[0].name.len(), sum.prefixes[0].requests), (NAME_BYTES_MAX, 400));
+    }
+
+    #[test]
+    fn a_hundred_equal_users_are_all_listed_and_the_rest_of_other_lists_is_known() {
+        let mut sum = LoadSources::default();
+        for _ in 0..3 {
+            let mut sketches = LoadSketches::default();
+            for user in (0..100).map(|number| format!("t{number}")) {
+                let names = SampleLabels { client: "host", user: &user, key: user.as_bytes(), ..Default::default() };
+                for is_watch in [false, true] {
+                    sketches.add(&names, &RequestUsage { requests: 1, is_watch, ..RequestUsage::default() }, 1);
+                }
+            }
+            merge(&mut sum, &sketches.into_sources());
+        }
+        assert_eq!(Vec::from_iter(sum.users.iter().map(|user| user.requests)), [3; 100]);
+        let (total, watch_total) = (sum.total.expect("a total"), sum.watch_total.expect("a total"));
+        assert_eq!(others(&total, &sum.users), LoadSource::default());
+        let unlisted = 3 * (100 - REPORTED_MAX as u64);
+        assert_eq!([others(&total, &sum.clients).requests, others(&watch_total, &sum.watches).requests], [unlisted; 2]);
     }
 
     #[test]

@@ -31,13 +31,28 @@ pub fn find(
 ) -> Vec<Suspect> {
     let seconds = load_seconds.max(1);
     let mut suspects = stores::find(vitals, now_ms);
-    // On a slow store, requests wait for each other without being at fault.
-    let unexplained: Vec<&SlowRequest> =
-        slow.iter().filter(|request| suspects.iter().all(|suspect| !stores::explains(suspect, request))).collect();
+    let unexplained = unexplained(slow, &suspects);
     suspects.extend(clients::heavy(&unexplained, load, seconds));
     suspects.extend(clients::contended(&unexplained, load, seconds));
     suspects.extend(clients::unread(load, seconds));
     suspects
+}
+
+/// The user whose load slows the other users, if any. `slow` and `load` are those of the last [`WINDOW_MS`]. `has_limit` says whether a
+/// user has a request limit.
+pub fn heavy_user(
+    vitals: &VitalsTable,
+    now_ms: u64,
+    slow: &[SlowRequest],
+    load: &LoadSources,
+    has_limit: impl Fn(&str) -> bool,
+) -> Option<Suspect> {
+    clients::heavy_user(&unexplained(slow, &stores::find(vitals, now_ms)), load, WINDOW_MS / 1_000, has_limit)
+}
+
+/// On a slow store, requests wait for each other without being at fault.
+fn unexplained<'s>(slow: &'s [SlowRequest], suspects: &[Suspect]) -> Vec<&'s SlowRequest> {
+    slow.iter().filter(|request| suspects.iter().all(|suspect| !stores::explains(suspect, request))).collect()
 }
 
 /// The suspects with the highest figures.

@@ -6,7 +6,7 @@ use braid_proto::pb::{Phases, SlowRequest};
 
 /// How many slow requests a proxy keeps of one step.
 const KEPT_MAX: usize = 16;
-/// How many of them may have the same client and method. Otherwise the lists of one client would hide the requests that they delay.
+/// How many of them may have the same host, user and method. Otherwise the lists of one client would hide the requests that they delay.
 const ALIKE_MAX: usize = 4;
 
 /// What a request spends time on. The fields of [`Phases`] have the details.
@@ -110,10 +110,18 @@ pub struct SlowestRequests(Vec<SlowRequest>);
 
 impl SlowestRequests {
     /// Adds a request if it is among the slowest. Only then is `details` called, for its other fields.
-    pub fn offer(&mut self, client: &str, method: &str, took_us: u64, details: impl FnOnce() -> SlowRequest) {
-        let is_alike = |kept: &SlowRequest| kept.client == client && kept.method == method;
+    pub fn offer(
+        &mut self,
+        client: &str,
+        user: &str,
+        method: &str,
+        took_us: u64,
+        details: impl FnOnce() -> SlowRequest,
+    ) {
+        let is_alike = |kept: &SlowRequest| kept.client == client && kept.user == user && kept.method == method;
         let has_enough_alike = self.0.iter().filter(|kept| is_alike(kept)).count() >= ALIKE_MAX;
-        let request = || SlowRequest { client: client.to_owned(), method: method.to_owned(), took_us, ..details() };
+        let request =
+            || SlowRequest { client: client.into(), user: user.into(), method: method.into(), took_us, ..details() };
         if !has_enough_alike && self.0.len() < KEPT_MAX {
             return self.0.push(request());
         }
@@ -148,8 +156,8 @@ mod tests {
     fn one_client_does_not_crowd_out_the_others() {
         let mut slowest = SlowestRequests::default();
         for took in 0..100 {
-            slowest.offer("lister", "Range", 1_000 + took, SlowRequest::default);
-            slowest.offer(&format!("writer {took}"), "Put", took, SlowRequest::default);
+            slowest.offer("lister", "", "Range", 1_000 + took, SlowRequest::default);
+            slowest.offer(&format!("writer {took}"), "", "Put", took, SlowRequest::default);
         }
         let kept: Vec<u64> = slowest.into_requests().iter().map(|request| request.took_us).collect();
         assert_eq!(kept, (88..100).chain(1_096..1_100).rev().collect::<Vec<u64>>());

@@ -31,6 +31,11 @@ impl FlowKey {
         Self { client: hash((self.client, user)), ..self }
     }
 
+    /// The same flow in a lane of one user, where all hosts count as one client.
+    pub fn of_any_host(self) -> Self {
+        Self { client: 0, ..self }
+    }
+
     /// The flow of this flow's scans that end at `range_end`. The pages of one list share that key, and cost about the same.
     pub fn of_range(self, range_end: &[u8]) -> Self {
         Self { range: hash(range_end), ..self }

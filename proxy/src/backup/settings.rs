@@ -1,5 +1,6 @@
 //! The cluster settings that backups contain and restores apply: those that administrators have set for schedulers (`braid admin scheduler
-//! set`). The number of replicas is not restored; it depends on the servers of the new cluster.
+//! set`), and [quotas and request limits](braid_proto::quota).
+//! The number of replicas is not restored; it depends on the servers of the new cluster.
 
 use braid_control::pb::{RestoredSetting, SchedulerListRequest, SchedulerSetRequest};
 use braid_store_client::deadline::Timeouts;

@@ -15,6 +15,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::{HEAD_BYTES, PART_BYTES};
+use crate::admit::user_limits::SendingSlot;
 use crate::port::dispatch::ClientServiceFuture;
 
 /// The messages in a call's response.
@@ -29,6 +30,8 @@ pub struct GrpcResponses {
     /// The result of the call.
     end: Option<Result<(), Status>>,
     budget: MemoryBudget,
+    /// Set once the response begins, if the call's user has a limit.
+    pub slot: Option<SendingSlot>,
 }
 
 impl GrpcResponses {
@@ -38,7 +41,7 @@ impl GrpcResponses {
             Some(deadline) => sleep_until(deadline).boxed(),
             None => std::future::pending().boxed(),
         };
-        Self { call: Some(call), body: Body::empty(), late, begun: BytesMut::new(), end: None, budget }
+        Self { call: Some(call), body: Body::empty(), late, begun: BytesMut::new(), end: None, budget, slot: None }
     }
 
     /// The next message. If the call fails, the error comes last.
@@ -56,8 +59,8 @@ impl GrpcResponses {
                 continue;
             }
             if let Some(call) = &mut self.call {
-                let Ok(response) = ready!(Pin::new(call).poll(context));
-                self.end = end(response.headers());
+                let Ok(mut response) = ready!(Pin::new(call).poll(context));
+                (self.end, self.slot) = (end(response.headers()), response.extensions_mut().remove());
                 (self.call, self.body) = (None, response.into_body());
                 continue;
             }

@@ -16,6 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::unread::UnreadResponses;
+use crate::admit::user_limits::SendingSlot;
 
 /// What HTTP/2 holds for an unsent response, besides its message.
 const STREAM_BYTES: usize = 1 << 10;
@@ -76,6 +77,8 @@ pub struct UnsentResponse {
     has_moved: AtomicBool,
     /// Woken when a chunk is sent, if the body waits for that.
     sent: AtomicWaker,
+    /// Set if the call's user has a limit.
+    slot: Option<SendingSlot>,
 }
 
 impl UnsentTracker {
@@ -112,9 +115,9 @@ impl UnsentTracker {
             _ => (bytes, 0),
         };
         self.update(|sums| (sums.large_reads, sums.others) = (sums.large_reads + large_reads, sums.others + others));
-        let (queue, chunk_bytes, is_awaited, has_moved, sent) = Default::default();
+        let (queue, chunk_bytes, is_awaited, has_moved, sent, slot) = Default::default();
         let connection = Arc::clone(self);
-        UnsentResponse { connection, large_reads, others, queue, chunk_bytes, is_awaited, has_moved, sent }
+        UnsentResponse { connection, large_reads, others, queue, chunk_bytes, is_awaited, has_moved, sent, slot }
     }
 
     /// Counts a chunk of a RangeStream until it is dropped.
@@ -138,6 +141,12 @@ impl UnsentTracker {
 }
 
 impl UnsentResponse {
+    /// Keeps `slot` for as long as the response counts.
+    pub fn holding(mut self, slot: Option<SendingSlot>) -> Self {
+        self.slot = slot;
+        self
+    }
+
     /// Keeps counting until the last byte of `body` is dropped.
     pub fn attach(mut self, body: Body, queue: Option<SharedQueue>) -> Body {
         self.queue = queue;
@@ -251,6 +260,7 @@ impl Drop for UnsentChunk {
     fn drop(&mut self) {
         let Self(data, response) = self;
         response.has_moved.store(true, Ordering::Relaxed);
+        response.slot.iter().for_each(SendingSlot::note_progress);
         if response.chunk_bytes.fetch_sub(data.len() + CHUNK_OVERHEAD_BYTES, Ordering::SeqCst) >= TIGHT_CHUNK_BYTES {
             response.sent.wake();
         }

@@ -305,6 +305,11 @@ impl MeasuredCall {
         self.all.recent.explain(series, failure);
     }
 
+    /// Whether it has succeeded if it ends with `code`.
+    pub fn is_served(&self, code: Code) -> bool {
+        self.all.methods[self.method].is_served(code)
+    }
+
     /// The time since its start.
     pub fn took(&self) -> Duration {
         self.begun.elapsed()

@@ -37,6 +37,7 @@ use tower::BoxError;
 
 use crate::admission::{BACKLOG_SHARE, BURST, CallClass, PERIOD};
 use crate::admit::CallOrigin;
+use crate::admit::user_limits::SendingSlot;
 use crate::audit;
 use crate::config::origin_policy::allow;
 use crate::console;
@@ -242,6 +243,7 @@ impl ClientService {
             client: Arc::clone(&self.client),
             backlog: self.budget.backlog(),
             response: None,
+            user_slot: None,
         });
         let is_console = request.headers().contains_key(&console::MARKER);
         let record = (has_file() || !counted.is_queued())
@@ -487,6 +489,11 @@ impl Future for ClientServiceFuture {
         };
         let unsent = self.origin.as_mut().and_then(|origin| origin.response.take());
         let unsent = unsent.or_else(|| Some(permit.as_ref()?.client().unsent.add(0, false)));
+        let slot = self.origin.as_mut().and_then(|origin| origin.user_slot.take()).map(|slot| SendingSlot::new(*slot));
+        if let Some(slot) = &slot {
+            // For the gateway, which sends a response of its own.
+            answer.extensions_mut().insert(slot.clone());
+        }
         make_retryable(&counted, answer.headers_mut());
         if let Some(limit) = slow.filter(|_| !counted.streams()) {
             log_if_slow(counted.name(), counted.took(), limit);
@@ -516,7 +523,7 @@ impl Future for ClientServiceFuture {
         }
         if let Some(unsent) = unsent {
             let queue = answer.extensions_mut().remove();
-            answer = answer.map(|body| unsent.attach(body, queue));
+            answer = answer.map(|body| unsent.holding(slot).attach(body, queue));
         }
         Poll::Ready(Ok(answer))
     }

@@ -12,6 +12,7 @@ use braid_proto::span::txn_writes;
 use braid_store_client::trace::with_swapped;
 use bytes::Bytes;
 
+use super::quota_counters::QuotaUse;
 use super::{ClientLoadRecorder, conflict};
 
 /// For how many keys one transaction counts.
@@ -83,7 +84,7 @@ pub fn txn(txn: &TxnRequest, bytes: usize) {
     });
 }
 
-/// A quota rejects it. Unlike a full store, which gives the same error, that is the client's fault.
+/// A quota or its user's limit rejects it. Unlike a full or overloaded store, which gives the same error, that is the client's fault.
 pub fn over_quota() {
     with(|annotations| annotations.is_over_quota = true);
 }
@@ -112,6 +113,11 @@ pub fn chunk_counter() -> impl Fn(&RangeResponse) + Send + 'static {
         if let Some(annotations) = &annotations {
             let ResponseSize { keys, bytes, .. } = ResponseSize::of(&chunk.kvs);
             annotations.count(&RequestUsage { keys, bytes, ..RequestUsage::default() });
+            annotations
+                .meter
+                .requests
+                .quotas
+                .add(&annotations.key, QuotaUse { sent_bytes: bytes, ..QuotaUse::default() });
         }
     }
 }
@@ -248,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_conflict_is_charged_to_the_compared_key_wherever_it_is_written() {
-        let requests = RequestRecorder::new(&ProxyConfig::new(ClusterId(1), 1, "p1"));
+        let requests = RequestRecorder::new(&ProxyConfig::new(ClusterId(1), 1, "p1"), Arc::default());
         let meter = requests.meter("client:1").expect("requests are recorded");
         let put = |key: &'static str| RequestOp {
             request: Some(Request::RequestPut(PutRequest { key: key.into(), ..PutRequest::default() })),
@@ -271,7 +277,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_discarded_call_is_not_reported_as_a_failure() {
-        let meter = RequestRecorder::new(&ProxyConfig::new(ClusterId(1), 1, "p1")).meter("client:1");
+        let meter = RequestRecorder::new(&ProxyConfig::new(ClusterId(1), 1, "p1"), Arc::default()).meter("client:1");
         let calls = Arc::new(CallMetrics::new());
         for is_discarded in [false, true] {
             let call = calls.start("/etcdserverpb.KV/Range", &http::HeaderMap::new());

@@ -1,8 +1,9 @@
 //! Makes events of what administrators have changed. They are recorded at once: a change may move placement's leader.
 
-use braid_control::pb::{QuotaLimit, SetScheduling, SetStore};
+use braid_control::pb::{QuotaLimit, SetQuotas, SetScheduling, SetStore};
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::{StoreId, Term};
+use braid_proto::pb::RequestLimit;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::{ClosedBy, ClusterEvent, RaisedAlarm};
 use braid_proto::{byte_size, quota};
@@ -65,9 +66,15 @@ pub fn closed_by_set(event_log: &ClusterEventLog, term: Term, before: ClosedBy, 
     }
 }
 
-pub fn quotas_set(event_log: &ClusterEventLog, term: Term, quotas: &[QuotaLimit]) {
-    for QuotaLimit { prefix, limit_bytes } in quotas {
+pub fn quotas_set(event_log: &ClusterEventLog, term: Term, set: &SetQuotas) {
+    for RequestLimit { user, requests, .. } in &set.request_limits {
+        let what = if *requests == 0 { "was removed".to_owned() } else { format!("was set to {requests}") };
+        let text = || format!("the request limit of \"{}\" {what}", quota::escape(user.as_bytes()));
+        event_log.record(event(term, Kind::QuotaSet), text);
+    }
+    for QuotaLimit { prefix, limit_bytes, name } in &set.quotas {
         let what = match limit_bytes {
+            Some(limit) if !name.is_empty() => format!("was set to {}, named {name}", byte_size::rounded(*limit)),
             Some(limit) => format!("was set to {}", byte_size::rounded(*limit)),
             None => "was removed".to_owned(),
         };

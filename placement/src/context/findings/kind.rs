@@ -118,6 +118,8 @@ kinds! {
     QuotaExceeded = "quota_exceeded",
     /// Notice: these prefixes have reached 80 % of their [quotas](../operations/sharing.md#quotas).
     QuotaNearlyFull = "quota_nearly_full",
+    /// Notice: one user causes two thirds of the load, and small requests of other users are slow. [Limit the user](../operations/limits.md).
+    HeavyUser = "heavy_user",
     /// Leases take 80 % of the [memory that a store has for them](../operations/sizing.md#memory-for-leases). An error at 100 %, where
     /// grants are rejected. Find the client that leaks leases, or add memory.
     TooManyLeases = "too_many_leases",

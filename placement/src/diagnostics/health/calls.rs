@@ -5,7 +5,7 @@
 
 use braid_insight::calls::HighFailureRate;
 use braid_insight::slow_causes::WINDOW_MS;
-use braid_proto::error::NO_SPACE;
+use braid_proto::error::{NO_SPACE, TOO_MANY_REQUESTS};
 use braid_proto::id::StoreId;
 
 use super::{ClusterView, FindingSeverity, HealthFindings, Kind};
@@ -27,9 +27,10 @@ fn evaluate(failing: &HighFailureRate, store: Option<String>) -> (Kind, FindingS
     let reason = if most.reason.is_empty() { String::new() } else { format!(" ({})", most.reason) };
     let figures = format!("in the last {seconds} s ({failed} of {requests}), most often with {}{reason}", most.code);
     if most.is_mistake {
-        let advice = match !most.reason.is_empty() && NO_SPACE.message.ends_with(&most.reason) {
-            true => "a prefix has reached its quota, see `braid admin quota list`",
-            false => "check the client's requests, permissions and deadlines",
+        let advice = match format!("etcdserver: {}", most.reason) {
+            message if message == NO_SPACE.message => "a prefix has reached its quota, see `braid admin quota list`",
+            message if message == TOO_MANY_REQUESTS.message => "a user exceeds its limit, see `braid admin limit list`",
+            _ => "check the client's requests, permissions and deadlines",
         };
         let text = format!("{share} were rejected or cancelled {figures}: {advice}");
         return (Kind::CallsRefused, FindingSeverity::Notice, text);
@@ -71,6 +72,7 @@ mod tests {
         assert_eq!(judged("too many requests", false, true).1, FindingSeverity::Warning);
         assert_eq!(judged("mvcc: database space exceeded", false, true).1, FindingSeverity::Error);
         assert!(judged("mvcc: database space exceeded", true, false).2.contains("quota list"));
+        assert!(judged("too many requests", true, false).2.contains("limit list"));
         let (kind, rank, text) = judged("permission denied", true, false);
         assert!(
             matches!(kind, Kind::CallsRefused) && rank == FindingSeverity::Notice && !text.contains("n2"),

@@ -4,7 +4,7 @@ use braid_control::pb::admin_server::Admin as _;
 use braid_control::pb::{QuotaListRequest, SchedulerListRequest};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::quota::State;
-use braid_proto::quota::{is_setting, setting_name};
+use braid_proto::quota::{QUOTA_NAME, REQUEST_LIMIT, is_setting, setting_name, setting_of};
 
 use super::scheduling::{World, paused};
 use super::*;
@@ -14,6 +14,8 @@ async fn quotas_survive_a_restart() {
     let mut world = World::start(1, 3, paused).await;
     assert_eq!(world.schedule(&[], &[], &[(&setting_name(b"/a/"), "0")]).await, "");
     assert!(world.schedule(&[], &[], &[(&setting_name(b"/a/b"), "0")]).await.contains("cannot overlap"));
+    let (name, limit) = (setting_of(QUOTA_NAME, b"/a/"), setting_of(REQUEST_LIMIT, b"ann"));
+    assert_eq!(world.schedule(&[], &[], &[(&name, "shop"), (&limit, "4")]).await, "");
     world.group.stop(1).await;
     world.group.open(1).await;
 
@@ -22,6 +24,7 @@ async fn quotas_survive_a_restart() {
         world.admin().await.quota_list(Request::new(QuotaListRequest {})).await.expect("answered").into_inner();
     let quotas: Vec<_> = listed.quotas.iter().map(|quota| (quota.prefix.clone(), quota.state())).collect();
     assert_eq!(quotas, [(Bytes::from("/a/"), State::Blocked)]);
+    assert_eq!((listed.quotas[0].id.as_str(), listed.request_limits[0].requests), ("shop", 4));
     world.group.stop_all().await;
 }
 

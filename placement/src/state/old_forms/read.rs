@@ -178,13 +178,14 @@ fn note(name: &str) -> Option<HandoverNote> {
 }
 
 fn quotas(set: &mut SetScheduling) -> Result<Option<Op>, OldFormError> {
-    let settings: BTreeMap<String, String> = set.settings.extract_if(|name, _| quota::is_setting(name)).collect();
+    let settings: BTreeMap<String, String> =
+        set.settings.extract_if(|name, _| name.starts_with(quota::QUOTA)).collect();
     let decode = |name: &str, limit: &str| {
         let limit_bytes = if limit.is_empty() { None } else { Some(byte_size::parse(limit)?) };
-        Some(QuotaLimit { prefix: quota::prefix_of(name)?, limit_bytes })
+        Some(QuotaLimit { prefix: quota::subject_of(quota::QUOTA, name)?, limit_bytes, name: String::new() })
     };
     let quotas =
         settings.into_iter().map(|(name, limit)| decode(&name, &limit).ok_or(OldFormError::Quota { name, limit }));
     let quotas: Vec<QuotaLimit> = quotas.collect::<Result<_, _>>()?;
-    Ok((!quotas.is_empty()).then_some(Op::SetQuotas(SetQuotas { quotas })))
+    Ok((!quotas.is_empty()).then_some(Op::SetQuotas(SetQuotas { quotas, ..SetQuotas::default() })))
 }

@@ -269,7 +269,7 @@ fn rows_that_cannot_be_decoded_are_an_error() {
         (StateRow::ClosedBy, vec![0xff]),
         (StateRow::Upgrade, vec![0xff]),
         (StateRow::Notes, StoredNotes { notes: vec![PlannerNote::default()] }.encode_to_vec()),
-        (StateRow::Quota("/a/".into()), QuotaLimit { prefix: "/a/".into(), limit_bytes: None }.encode_to_vec()),
+        (StateRow::Quota("/a/".into()), QuotaLimit { prefix: "/a/".into(), ..Default::default() }.encode_to_vec()),
         (StateRow::Proxy(50), proxy(51).encode_to_vec()),
     ] {
         assert_eq!(with(new(), row.clone(), value), StateRowError::Damaged(row));

@@ -141,31 +141,44 @@ recorded! {
     pb::PeerCredentialRequest;
 }
 
-/// The request also sets and removes quotas ([`quota::setting_name`]). A change of one quota is recorded as a call of its own.
+/// The request also sets and removes quotas and request limits ([`quota`]). A change of just one is recorded as a call of its own.
 impl Audited for pb::SchedulerSetRequest {
     fn describe(&self, record: &mut AuditRecord) {
         record.kind = AuditKind::Admin;
-        let (mut quotas, mut settings) = (Vec::new(), HashMap::new());
-        for (name, value) in &self.settings {
-            match quota::prefix_of(name) {
-                Some(prefix) => quotas.push((prefix, value)),
-                None => _ = settings.insert(name.clone(), value.clone()),
-            }
-        }
+        let of_kind = |kind| -> HashMap<String, String> {
+            let subject = |name| quota::subject_of(kind, name).map(|subject| quota::escape(&subject));
+            self.settings.iter().filter_map(|(name, value)| Some((subject(name)?, value.clone()))).collect()
+        };
+        let only = |kind| self.settings.iter().find_map(|(name, value)| Some((quota::subject_of(kind, name)?, value)));
+        let kinds = [quota::QUOTA, quota::QUOTA_NAME, quota::REQUEST_LIMIT];
+        let mut settings = self.settings.clone();
+        settings.retain(|name, _| kinds.iter().all(|kind| quota::subject_of(kind, name).is_none()));
         let has_others = !(self.pause.is_empty() && self.resume.is_empty() && settings.is_empty());
-        if let ([(prefix, limit)], false) = (&quotas[..], has_others) {
-            record.text("prefix", prefix);
-            record.method = if limit.is_empty() { "QuotaRemove" } else { "QuotaSet" }.into();
-            if !limit.is_empty() {
-                record.text("limit_bytes", limit);
+        let (method, subject_field, subject) = match (has_others, self.settings.len(), kinds.map(only)) {
+            (false, 1, [Some((prefix, limit)), ..]) if limit.is_empty() => ("QuotaRemove", "prefix", prefix),
+            (false, 1, [Some((prefix, _)), ..] | [_, Some((prefix, _)), _]) => ("QuotaSet", "prefix", prefix),
+            (false, 2, [Some((prefix, limit)), Some((named, _)), _]) if prefix == named && !limit.is_empty() => {
+                ("QuotaSet", "prefix", prefix)
             }
-            return;
-        }
-        record.text("pause", self.pause.join(",")).text("resume", self.resume.join(","));
-        record.text("settings", pairs(&settings));
-        if !quotas.is_empty() {
-            let limits = quotas.into_iter().map(|(prefix, limit)| (quota::escape(&prefix), limit.clone()));
-            record.text("quotas", pairs(&limits.collect()));
+            (false, 1, [.., Some((user, limit))]) => {
+                (if limit.is_empty() { "LimitRemove" } else { "LimitSet" }, "limited_user", user)
+            }
+            _ => {
+                record.text("pause", self.pause.join(",")).text("resume", self.resume.join(","));
+                record.text("settings", pairs(&settings));
+                let lists = ["quotas", "quota_names", "limits"].into_iter().zip(kinds.map(of_kind));
+                lists
+                    .filter(|(_, list)| !list.is_empty())
+                    .for_each(|(field, list)| _ = record.text(field, pairs(&list)));
+                return;
+            }
+        };
+        record.text(subject_field, subject);
+        record.method = method.into();
+        for (field, setting) in ["limit_bytes", "name", "requests"].into_iter().zip(kinds.map(only)) {
+            if let Some((_, value)) = setting.filter(|_| method.ends_with("Set")) {
+                record.text(field, value);
+            }
         }
     }
 }
@@ -212,6 +225,13 @@ mod tests {
         let shop = quota::setting_name(b"/shop/");
         assert_eq!(recorded(&[(&shop, "8388608")]), "QuotaSet prefix:/shop/,limit_bytes:8388608");
         assert_eq!(recorded(&[(&shop, "")]), "QuotaRemove prefix:/shop/");
+        let (name, limit) =
+            (quota::setting_of(quota::QUOTA_NAME, b"/shop/"), quota::setting_of(quota::REQUEST_LIMIT, b"ann"));
+        assert_eq!(recorded(&[(&shop, "0"), (&name, "shop")]), "QuotaSet prefix:/shop/,limit_bytes:0,name:shop");
+        assert_eq!(recorded(&[(&name, "")]), "QuotaSet prefix:/shop/,name:");
+        assert_eq!(recorded(&[(&limit, "4")]), "LimitSet limited_user:ann,requests:4");
+        assert_eq!(recorded(&[(&limit, "")]), "LimitRemove limited_user:ann");
+        assert!(recorded(&[(&name, "shop"), (&limit, "4")]).ends_with("quota_names:/shop/=shop,limits:ann=4"));
         let mixed = recorded(&[(&shop, "0"), ("replicas", "5")]);
         assert!(
             mixed.starts_with("SchedulerSet ") && mixed.ends_with("settings:replicas=5,quotas:/shop/=0"),

@@ -29,15 +29,10 @@ const UNREAD_SECONDS: u64 = 15;
 
 /// Clients that cause at least a quarter of the load, with lists or at the expense of others.
 pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> Vec<Suspect> {
-    let total = load.total.as_ref().map_or(0, |total| total.cost);
-    let percent = |source: &LoadSource| source.cost.saturating_mul(100) / total.max(source.cost).max(1);
+    let percent = |source: &LoadSource| percent_of(load, source);
     let is_large = |source: &&LoadSource| percent(source) >= 25 && source.requests >= 2;
     let slow_lists = slow.iter().filter(|request| request.response_keys >= LIST_KEYS).count() as u64;
-    let lists = |source: &LoadSource| {
-        let scans = source.cost / source.requests >= SCAN_COST && source.cost / seconds >= SCAN_COST_PER_SECOND;
-        let repeats = source.requests >= REPEATED && source.keys / source.requests >= LIST_KEYS;
-        scans || (repeats && (source.keys / seconds >= LISTED_KEYS_PER_SECOND || slow_lists >= REPEATED))
-    };
+    let lists = |source: &LoadSource| reads_lists(source, slow_lists, seconds);
     let flooded = load.prefixes.iter().find(|prefix| percent(prefix) > 66);
     let floods = |source: &LoadSource| {
         // Programs on one host may have the same user, or none. Then another program shows by other calls for other keys.
@@ -46,18 +41,10 @@ pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> 
             let is_own = source.name == request.client.as_bytes() && source.user == request.user;
             !is_own || (request.method != source.method && is_elsewhere(&request.key))
         });
-        (source.requests / seconds >= FLOOD_REQUESTS_PER_SECOND || source.bytes / seconds >= FLOOD_BYTES_PER_SECOND)
-            && percent(source) > 66
-            && others.count() as u64 >= REPEATED
+        has_flood_rate(source, seconds) && percent(source) > 66 && others.count() as u64 >= REPEATED
     };
     let suspect = |source: &LoadSource, key: Bytes| {
-        let LoadSource { requests, method, keys, bytes, .. } = source;
-        let (percent, mib) = (percent(source), bytes >> 20);
-        let read = if *keys > 0 { format!("{keys} keys and ") } else { String::new() };
-        let evidence = format!(
-            "{requests} requests, mostly {method}, with {read}{mib} MiB in {seconds} s, {percent} % of all work"
-        );
-        (source.cost, Suspect { key, ..client_of(source, Kind::HeavyClient, evidence) })
+        (source.cost, Suspect { key, ..client_of(source, Kind::HeavyClient, describe(load, source, seconds)) })
     };
     let clients = load.clients.iter().filter(is_large).filter(|client| lists(client) || floods(client));
     let clients = worst(clients.map(|client| suspect(client, Bytes::new())));
@@ -67,6 +54,49 @@ pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> 
     // The same program on many hosts is many small clients. Its prefix shows it.
     let prefixes = load.prefixes.iter().filter(is_large).filter(|prefix| lists(prefix));
     worst(prefixes.map(|prefix| suspect(prefix, prefix.name.clone())))
+}
+
+/// The user that causes two thirds of the load, with lists or a flood, while small requests of other users are slow. Users that
+/// `wait_for_limit` are slow for a reason of their own, and so are requests that wait for a lock.
+pub(super) fn heavy_user(
+    slow: &[&SlowRequest],
+    load: &LoadSources,
+    seconds: u64,
+    wait_for_limit: impl Fn(&str) -> bool,
+) -> Option<Suspect> {
+    let source = load.users.first().filter(|source| percent_of(load, source) > 66 && source.requests >= 2)?;
+    let user = String::from_utf8_lossy(&source.name).into_owned();
+    let is_harmed = |request: &&&SlowRequest| {
+        let is_small =
+            request.response_keys < LIST_KEYS && request.phases.is_none_or(|it| it.lock_us <= request.took_us / 2);
+        is_small && !request.user.is_empty() && request.user != user && !wait_for_limit(&request.user)
+    };
+    let is_heavy = reads_lists(source, 0, seconds) || has_flood_rate(source, seconds);
+    (is_heavy && slow.iter().filter(is_harmed).count() as u64 >= REPEATED)
+        .then(|| Suspect { user, ..client_of(source, Kind::HeavyClient, describe(load, source, seconds)) })
+}
+
+/// The share of `source` in all work.
+fn percent_of(load: &LoadSources, source: &LoadSource) -> u64 {
+    source.cost.saturating_mul(100) / load.total.as_ref().map_or(0, |total| total.cost).max(source.cost).max(1)
+}
+
+/// `source` must have requests. `slow_lists` counts the slow lists of all clients.
+fn reads_lists(source: &LoadSource, slow_lists: u64, seconds: u64) -> bool {
+    let scans = source.cost / source.requests >= SCAN_COST && source.cost / seconds >= SCAN_COST_PER_SECOND;
+    let repeats = source.requests >= REPEATED && source.keys / source.requests >= LIST_KEYS;
+    scans || (repeats && (source.keys / seconds >= LISTED_KEYS_PER_SECOND || slow_lists >= REPEATED))
+}
+
+fn has_flood_rate(source: &LoadSource, seconds: u64) -> bool {
+    source.requests / seconds >= FLOOD_REQUESTS_PER_SECOND || source.bytes / seconds >= FLOOD_BYTES_PER_SECOND
+}
+
+fn describe(load: &LoadSources, source: &LoadSource, seconds: u64) -> String {
+    let LoadSource { requests, method, keys, bytes, .. } = source;
+    let (percent, mib) = (percent_of(load, source), bytes >> 20);
+    let read = if *keys > 0 { format!("{keys} keys and ") } else { String::new() };
+    format!("{requests} requests, mostly {method}, with {read}{mib} MiB in {seconds} s, {percent} % of all work")
 }
 
 /// Clients that do not read their watches, whose events take the memory of proxies.

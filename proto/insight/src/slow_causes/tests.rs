@@ -35,6 +35,35 @@ fn the_busiest_client_is_named_only_for_lists_or_for_harm() {
 }
 
 #[test]
+fn a_user_is_named_only_if_it_is_heavy_and_small_requests_of_others_are_slow() {
+    let slow = |user: &str, response_keys, lock_us, store_id| {
+        let (user, phases) = (user.to_owned(), Some(Phases { lock_us, ..Phases::default() }));
+        vec![SlowRequest { user, response_keys, phases, store_id, took_us: 100, ..SlowRequest::default() }; 5]
+    };
+    let (lists, harmed) = ([90, 300, 900_000], slow("bob", 1, 0, 1));
+    for (case, [cost, requests, keys], slow, is_named) in [
+        ("lists in a loop", lists, harmed.clone(), true),
+        ("a flood", [90, 900_000, 0], harmed.clone(), true),
+        ("nobody is slow", lists, vec![], false),
+        ("a hiccup", lists, harmed[1..].to_vec(), false),
+        ("only its own requests are slow", lists, slow("ann", 1, 0, 1), false),
+        ("logins are slow", lists, slow("", 0, 0, 1), false),
+        ("the others read lists too", lists, slow("bob", 900, 0, 1), false),
+        ("the others wait for locks", lists, slow("bob", 1, 90, 1), false),
+        ("the others wait for their limit", lists, slow("limited", 1, 0, 1), false),
+        ("the others wait for a slow disk", lists, slow("bob", 1, 0, 2), false),
+        ("one of two alike", [50, 300, 900_000], harmed.clone(), false),
+        ("the busiest of an idle cluster", [90, 300, 300], harmed.clone(), false),
+    ] {
+        let total = Some(LoadSource { cost: 100, ..LoadSource::default() });
+        let users = vec![LoadSource { name: "ann".into(), cost, requests, keys, ..LoadSource::default() }];
+        let (load, stores) = (LoadSources { total, users, ..LoadSources::default() }, stores::tests::with_slow_disk(2));
+        let found = heavy_user(&stores, NOW_MS, &slow, &load, |user| user == "limited");
+        assert_eq!(found.map(|suspect| suspect.user).as_deref(), is_named.then_some("ann"), "{case}");
+    }
+}
+
+#[test]
 fn lists_from_many_hosts_are_found_by_their_prefix() {
     let prefixes =
         vec![LoadSource { name: "/pods/".into(), cost: 9, requests: 300, keys: 900_000, ..LoadSource::default() }];

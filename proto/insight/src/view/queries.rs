@@ -120,6 +120,13 @@ impl InsightQueries<'_> {
         response
     }
 
+    /// The user whose load slows the other users at present. `has_limit` says whether a user has a request limit.
+    pub fn heavy_user(&self, has_limit: impl Fn(&str) -> bool) -> Option<Suspect> {
+        let period = self.period(None, slow_causes::WINDOW_MS);
+        let slow: Vec<SlowRequest> = self.slow_in(&period).into_iter().cloned().collect();
+        slow_causes::heavy_user(&self.view.stores, self.now_ms, &slow, &self.load_in(&period), has_limit)
+    }
+
     fn suspects(&self) -> Vec<Suspect> {
         let period = self.period(None, slow_causes::WINDOW_MS);
         let slow: Vec<SlowRequest> = self.slow_in(&period).into_iter().cloned().collect();

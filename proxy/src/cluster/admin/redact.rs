@@ -1,7 +1,7 @@
 //! Removes from answers what their caller may not see. The names of all keys and users are for root and the role `braid-monitor`, not for
 //! the role `braid-admin`. The figures of the last hour stay, so that they still add up.
 
-use braid_control::admin::{CLIENT_CERTIFICATE_FINDING, CURSOR_FINDINGS};
+use braid_control::admin::{CLIENT_CERTIFICATE_FINDING, CURSOR_FINDINGS, HEAVY_USER_FINDING};
 use braid_control::pb::{HealthResponse, QuotaListResponse};
 use braid_proto::key::prefix_end;
 use braid_proto::pb::suspect::Kind;
@@ -60,6 +60,8 @@ impl Redact for HealthResponse {
                 notice.text = format!("a notice about history cursors ({}) needs the role root", notice.kind);
             } else if notice.kind == CLIENT_CERTIFICATE_FINDING && !caller.is_monitor() {
                 notice.text = "a client's certificate needs renewal; the role braid-monitor or root sees which".into();
+            } else if notice.kind == HEAVY_USER_FINDING && !caller.is_monitor() {
+                notice.text = "one user slows the others; the role braid-monitor or root sees which".into();
             }
         }
     }

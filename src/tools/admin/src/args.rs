@@ -23,7 +23,7 @@ pub mod upgrade;
 pub mod usage;
 
 use member::MemberCommand;
-use quota::QuotaCommand;
+use quota::{LimitCommand, QuotaCommand};
 use recent::RecentCommand;
 use recover::RecoverArgs;
 use region::RegionCommand;
@@ -111,6 +111,9 @@ pub enum AdminCommand {
     /// Manages quotas, which limit the disk space of key prefixes
     #[command(subcommand)]
     Quota(QuotaCommand),
+    /// Manages limits on the requests in progress of single users
+    #[command(subcommand)]
+    Limit(LimitCommand),
     /// Manages the cluster version, which rises after an upgrade and then prevents a downgrade
     #[command(subcommand)]
     Upgrade(UpgradeCommand),

@@ -26,6 +26,7 @@ mod credential;
 mod delete;
 mod dry_run;
 mod follow;
+mod limit;
 mod member;
 mod operator;
 pub mod output;
@@ -78,6 +79,7 @@ async fn dispatch(args: AdminArgs, version: &'static str, export: fn(&Path) -> R
         AdminCommand::Scheduler(command) => scheduler::run(connection, output, command).await,
         AdminCommand::Operator(command) => operator::run(connection, output, command).await,
         AdminCommand::Quota(command) => quota::run(connection, output, command).await,
+        AdminCommand::Limit(command) => limit::run(connection, output, command).await,
         AdminCommand::Upgrade(command) => upgrade::run(connection, output, command).await,
         AdminCommand::Rebalance { dry_run: true, add, .. } => {
             output::print(output, &cluster::planned_copies::run(connection, add.unwrap_or(0)).await?)

@@ -6,7 +6,7 @@ use braid_command::key_text::escape;
 use braid_control::pb::{QuotaListRequest, QuotaListResponse, RegionListRequest, SchedulerSetRequest};
 use braid_proto::pb::Quota;
 use braid_proto::pb::quota::State;
-use braid_proto::quota::{key_range, setting_name};
+use braid_proto::quota::{QUOTA, QUOTA_NAME, key_range, setting_of};
 use serde::Serialize;
 
 use crate::args::quota::QuotaCommand;
@@ -36,17 +36,18 @@ struct QuotaView {
     history_bytes: u64,
     limit_bytes: u64,
     state: &'static str,
-    /// Its label in metrics.
+    /// Its label in metrics, which is the name if it has one.
     id: String,
+    name: Option<String>,
 }
 
-/// Runs one command, and then shows the quotas.
+/// Runs one command, and shows the quotas that it is about.
 pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: QuotaCommand) -> Result<()> {
     let before = connection.query(QuotaListRequest {}).await?;
-    let (prefix, value, verb, yes) = match command {
+    let (prefix, value, name, verb, yes) = match command {
         QuotaCommand::List => return print(output, &QuotaList::from(before)),
-        QuotaCommand::Set { prefix: KeyArg(prefix), bytes, yes } => (prefix, Some(bytes), "set", yes),
-        QuotaCommand::Remove { prefix: KeyArg(prefix) } => (prefix, None, "remove", true),
+        QuotaCommand::Set { prefix: KeyArg(prefix), bytes, name, yes } => (prefix, bytes, name, "set", yes),
+        QuotaCommand::Remove { prefix: KeyArg(prefix) } => (prefix, None, None, "remove", true),
     };
     let what = format!("{verb} the quota of {}", escape(&prefix));
     if value.is_none() && before.quotas.iter().all(|quota| quota.prefix != prefix) {
@@ -62,7 +63,10 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: Q
             confirm_or_warn(false, &what, &risk)?;
         }
     }
-    let settings = [(setting_name(&prefix), value.map(|bytes| bytes.to_string()).unwrap_or_default())].into();
+    // An empty limit removes the quota.
+    let limit = value.map(|bytes| bytes.to_string()).or_else(|| name.is_none().then(String::new));
+    let changes = [(QUOTA, limit), (QUOTA_NAME, name)].into_iter();
+    let settings = changes.filter_map(|(kind, value)| Some((setting_of(kind, &prefix), value?))).collect();
     connection.execute(SchedulerSetRequest { settings, ..Default::default() }, what).await?;
     if value.is_some_and(|bytes| (1..PRECISE_BYTES_MIN).contains(&bytes)) {
         print_stderr(format_args!(
@@ -70,7 +74,9 @@ pub async fn run(connection: &mut AdminSession, output: OutputFormat, command: Q
             size(PRECISE_BYTES_MIN)
         ));
     }
-    print(output, &QuotaList::from(connection.query(QuotaListRequest {}).await?))
+    let mut after = connection.query(QuotaListRequest {}).await?;
+    after.quotas.retain(|quota| quota.prefix == prefix);
+    print(output, &QuotaList::from(after))
 }
 
 /// What is known of the size of a prefix.
@@ -107,6 +113,7 @@ impl From<QuotaListResponse> for QuotaList {
         let view = |quota: &Quota| QuotaView {
             prefix: escape(&quota.prefix),
             id: quota.id.clone(),
+            name: Some(quota.name.clone()).filter(|name| !name.is_empty()),
             used_bytes: quota.used_bytes,
             live_bytes: quota.used_bytes.saturating_sub(quota.history_bytes),
             history_bytes: quota.history_bytes,
@@ -170,6 +177,7 @@ mod tests {
             history_bytes: 2 << 30,
             state: State::NearlyFull.into(),
             id: "0123456789ab".to_owned(),
+            name: String::new(),
         };
         let response = QuotaListResponse { quotas: vec![quota], has_auto_compaction: true, ..Default::default() };
         let table = "PREFIX  LIVE     HISTORY  USED     LIMIT    STATE        ID\n\

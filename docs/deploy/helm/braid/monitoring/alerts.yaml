@@ -196,15 +196,22 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "The prefix with the quota id {{ $labels.quota }} in {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota"
+      summary: "The quota {{ $labels.quota }} in {{ $labels.job }} is {{ $value | humanizePercentage }} full"
       runbook_url: docs/operations/alerts.md#braidquotanearlyfull
   - alert: BraidQuotaExceeded
     expr: "max by (job, quota) (braid_quota_blocked{job=~\".*braid.*\"} == 1 and braid_quota_limit_bytes{job=~\".*braid.*\"} > 0)"
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: "The prefix with the quota id {{ $labels.quota }} in {{ $labels.job }} has reached its quota and rejects puts"
+      summary: "The quota {{ $labels.quota }} in {{ $labels.job }} is full, and rejects puts"
       runbook_url: docs/operations/alerts.md#braidquotaexceeded
+  - alert: BraidQuotaRequestsFail
+    expr: "sum by (job, quota) (rate(braid_quota_failures_total{job=~\".*braid.*\"}[5m])) / sum by (job, quota) (rate(braid_quota_requests_total{job=~\".*braid.*\"}[5m])) > 0.05"
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $value | humanizePercentage }} of the requests under the quota {{ $labels.quota }} in {{ $labels.job }} fail"
+      runbook_url: docs/operations/alerts.md#braidquotarequestsfail
   - alert: BraidDiskSlow
     expr: "histogram_quantile(0.99, sum by (le, job, instance) (rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~\".*braid.*\"}[5m]))) > 0.25"
     for: 10m

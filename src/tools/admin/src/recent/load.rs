@@ -1,5 +1,6 @@
 //! `braid admin load`: the busiest clients, users, prefixes, keys and watches.
 
+use braid_insight::load::others;
 use braid_proto::pb::{LoadResponse, LoadSource};
 use serde::Serialize;
 
@@ -8,7 +9,7 @@ use super::{client_name, keys, percent, rate, some_key};
 use crate::output::CommandOutput;
 use crate::table::{TextTable, size};
 
-/// Estimated sums over a period. Each list begins with the highest cost.
+/// Estimated sums over a period. Each list begins with the highest cost, and its entries are lower bounds.
 #[derive(Serialize)]
 pub struct LoadView {
     coverage: CoverageView,
@@ -18,6 +19,16 @@ pub struct LoadView {
     prefixes: Vec<LoadSourceView>,
     keys: Vec<LoadSourceView>,
     watches: Vec<LoadSourceView>,
+    others: Others,
+}
+
+/// For each list, the load that is in none of its entries. A transaction counts for several keys, so keys have no such sum.
+#[derive(Serialize)]
+struct Others {
+    clients: LoadSourceView,
+    users: LoadSourceView,
+    prefixes: LoadSourceView,
+    watches: LoadSourceView,
 }
 
 #[derive(Serialize)]
@@ -46,9 +57,17 @@ impl LoadView {
         let list = |sources: Vec<LoadSource>, view: fn(LoadSource) -> LoadSourceView| -> Vec<LoadSourceView> {
             sources.into_iter().take(limit).map(view).collect()
         };
+        let (total, watch_total) = (sources.total.unwrap_or_default(), sources.watch_total.unwrap_or_default());
+        let rest = |total, all: &[LoadSource]| LoadSourceView::with_name(others(total, &all[..all.len().min(limit)]));
         Self {
             coverage: CoverageView::new(answer.coverage, answer.redacted),
-            total: LoadSourceView::with_name(sources.total.unwrap_or_default()),
+            others: Others {
+                clients: rest(&total, &sources.clients),
+                users: rest(&total, &sources.users),
+                prefixes: rest(&total, &sources.prefixes),
+                watches: rest(&watch_total, &sources.watches),
+            },
+            total: LoadSourceView::with_name(total),
             clients: list(sources.clients, LoadSourceView::with_name),
             users: list(sources.users, LoadSourceView::with_name),
             prefixes: list(sources.prefixes, LoadSourceView::with_key),
@@ -57,17 +76,21 @@ impl LoadView {
         }
     }
 
-    fn table(&self, title: &'static str, sources: &[LoadSourceView]) -> TextTable {
+    fn table(&self, title: &'static str, sources: &[LoadSourceView], others: Option<&LoadSourceView>) -> TextTable {
         let ms = self.coverage.ms().max(1);
         let mut table = TextTable::new(&[title, "LOAD", "REQUESTS/S", "CONFLICTS/S", "KEYS/S", "BYTES/S", "MOSTLY"]);
-        for source in sources {
+        let named = sources.iter().map(|source| {
             let range = || keys(source.key.as_deref(), source.range_end.as_deref(), source.hidden);
             let (name, client) = (source.name.clone().unwrap_or_else(range), client_name(&source.user, &source.client));
-            let (name, mostly) = if source.client == name {
-                (client, source.method.clone())
+            if source.client == name {
+                (source, client, source.method.clone())
             } else {
-                (name, format!("{} from {client}", source.method))
-            };
+                (source, name, format!("{} from {client}", source.method))
+            }
+        });
+        let others =
+            others.filter(|others| others.cost > 0).map(|others| (others, "(others)".to_owned(), String::new()));
+        for (source, name, mostly) in named.chain(others) {
             table.row(vec![
                 name,
                 percent(source.cost, self.total.cost),
@@ -126,14 +149,15 @@ impl LoadSourceView {
 impl CommandOutput for LoadView {
     fn text(&self) -> String {
         let lists = [
-            ("CLIENT", &self.clients),
-            ("USER", &self.users),
-            ("PREFIX", &self.prefixes),
-            ("WRITTEN KEY", &self.keys),
-            ("WATCH", &self.watches),
+            ("CLIENT", &self.clients, Some(&self.others.clients)),
+            ("USER", &self.users, Some(&self.others.users)),
+            ("PREFIX", &self.prefixes, Some(&self.others.prefixes)),
+            ("WRITTEN KEY", &self.keys, None),
+            ("WATCH", &self.watches, Some(&self.others.watches)),
         ];
-        let used = lists.into_iter().filter(|(_, sources)| !sources.is_empty());
-        let tables: Vec<String> = used.map(|(title, sources)| self.table(title, sources).to_string()).collect();
+        let used = lists.into_iter().filter(|(_, sources, _)| !sources.is_empty());
+        let tables: Vec<String> =
+            used.map(|(title, sources, others)| self.table(title, sources, others).to_string()).collect();
         let tables = if tables.is_empty() { "No load was reported.\n".to_owned() } else { tables.join("\n") };
         tables + &self.coverage.footer()
     }

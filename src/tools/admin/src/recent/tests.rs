@@ -43,6 +43,20 @@ fn the_text_of_others_stays_text() {
 }
 
 #[test]
+fn the_rows_of_the_load_add_up_to_the_total() {
+    let source =
+        |name: &'static str, cost| LoadSource { name: name.into(), cost, requests: cost, ..Default::default() };
+    let (users, watches) = (vec![source("ann", 50), source("bob", 20)], vec![source("/w", 7)]);
+    let (total, watch_total) = (Some(source("", 100)), Some(source("", 7)));
+    let sources = Some(LoadSources { total, watch_total, users, watches, ..Default::default() });
+    let view = load::LoadView::new(LoadResponse { sources, ..Default::default() }, 1);
+    let json = serde_json::to_value(&view).expect("JSON");
+    assert_eq!([&json["others"]["users"]["requests"], &json["others"]["watches"]["requests"]], [50, 0]);
+    let text = words(&view);
+    assert!(text.contains("(others) 50") && text.matches("(others)").count() == 1, "{text}");
+}
+
+#[test]
 fn one_bad_step_shows_in_the_hour() {
     let mut all = CallSeries {
         kind: "all".to_owned(),
