@@ -112,7 +112,7 @@ impl WatchStarts {
                     .await
                 {
                     Ok(bound) => return bound,
-                    Err(error) => tracing::warn!(error = error.message, "watches are waiting for the sequencer"),
+                    Err(error) => tracing::warn!(error = error.message(), "watches are waiting for the sequencer"),
                 }
             }
         })

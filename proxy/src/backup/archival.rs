@@ -113,7 +113,7 @@ impl Archival for ArchivalService {
         if sizes_only {
             // A block has values. And stores take the revision for a bound, which only root is trusted with.
             block_compacted = None;
-            revision = revision.min(read_revision::take(&self.context.sequencer, timeouts()).await?.revision);
+            revision = revision.min(read_revision::take(&self.context.sequencer, super::step()).await?.revision);
         } else if start.is_empty() {
             self.context.heartbeater.begin_backup(revision);
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use braid_proto::frozen_text::REGION_UNRESPONSIVE;
 use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, TAG_LEASE, TAG_USER};
+use braid_proto::pb::RefusalCause;
 use tonic::Status;
 
 use crate::route_table::Route;
@@ -60,7 +61,7 @@ fn bound(f: &mut fmt::Formatter<'_>, internal: &[u8], unbounded: &str) -> fmt::R
 #[cfg(test)]
 mod tests {
     use braid_proto::key::{lease_key, user_key};
-    use braid_proto::pb::{Peer, RefusalCause, Region};
+    use braid_proto::pb::{Peer, Region};
 
     use super::*;
 
