@@ -50,6 +50,10 @@ fn a_monitor_sees_health_load_and_sizes_and_a_tenant_its_own_quota() {
     };
     assert_eq!(["mon", "keeper", "shop"].map(quotas), ["/mail//shop/", "/mail//shop/", "/shop/"]);
 
+    cluster.admin(&["limit", "set", "app", "--requests", "4"]);
+    let limits = |user| ask(user, "limit list")["limits"].as_array().unwrap().len();
+    assert_eq!(["mon", "keeper", "shop"].map(limits), [1, 1, 0]);
+
     assert!(ask("mon", "health")["findings"].is_array());
     let usage = ask("mon", "usage --bytes");
     assert_eq!(usage, cluster.admin(&["usage", "--bytes"]));
@@ -62,7 +66,13 @@ fn a_monitor_sees_health_load_and_sizes_and_a_tenant_its_own_quota() {
     });
     assert!(!ask("keeper", "load").to_string().contains("shop"));
 
-    for words in ["quota set /shop/ --bytes 2GiB --yes", "quota remove /shop/", "store list", "slow"] {
+    for words in [
+        "quota set /shop/ --bytes 2GiB --yes",
+        "quota remove /shop/",
+        "limit set app --requests 1",
+        "store list",
+        "slow",
+    ] {
         assert!(is_denied("mon", words) && is_denied("shop", words), "{words}");
     }
     assert!(["health", "load", "usage /shop/ --bytes"].into_iter().all(|words| is_denied("shop", words)));
