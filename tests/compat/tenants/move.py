@@ -63,8 +63,8 @@ def objects(*, with_revisions: bool) -> list[Any]:
     return items
 
 
-def braid(*args: str) -> str:
-    return run(BRAID, *args, *as_user("root"))
+def braid(command: str, *args: str) -> str:
+    return run(BRAID, command, *as_user("root"), *args)
 
 
 def arrive() -> subprocess.Popen[bytes]:
