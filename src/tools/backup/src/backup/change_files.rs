@@ -24,7 +24,8 @@ use crate::args::restore::prefix_range;
 
 /// Each file costs a request to the bucket, and memory in a restore.
 const FILES_MAX: usize = 4;
-/// The common file's changes are counted in windows of this many bytes. A prefix is busy if it fills a quarter of one.
+/// The common file's changes are counted in windows of this many bytes. A prefix is busy if it fills a quarter of one. Each busy
+/// prefix makes the window four times as long, so that a few short bursts cannot take all files before a write loop begins.
 const WINDOW_BYTES: usize = 1 << 20;
 /// A key has no top-level prefix unless it has a slash within this many bytes.
 const PREFIX_BYTES_MAX: usize = 128;
@@ -96,14 +97,15 @@ impl ChangeFiles {
 
     /// Adds a change to the window. Returns the top-level prefix of its key if that prefix is busy.
     fn count<'k>(&mut self, key: &'k [u8], bytes: usize) -> Option<&'k [u8]> {
-        if self.window_bytes >= WINDOW_BYTES {
+        let window_bytes_max = WINDOW_BYTES << (2 * (self.files.len() - 1));
+        if self.window_bytes >= window_bytes_max {
             (self.window, self.window_bytes) = (BTreeMap::new(), 0);
         }
         self.window_bytes += bytes;
         let prefix = &key[..key.iter().take(PREFIX_BYTES_MAX).skip(1).position(|byte| *byte == b'/')? + 2];
         let counted = self.window.entry(prefix.to_vec()).or_default();
         *counted += bytes;
-        (*counted >= WINDOW_BYTES / 4).then_some(prefix)
+        (*counted >= window_bytes_max / 4).then_some(prefix)
     }
 }
 
@@ -134,7 +136,9 @@ mod tests {
             _ => format!("/quiet{}/k", number % 100),
         };
         assert_eq!(busy((0..3_000).map(loops)), ["/loop/", "other/"]);
-        assert_eq!(busy((0..1_000).map(|number| format!("/{}/", number / 100))), ["/0/", "/1/", "/2/"]);
+        assert_eq!(busy((0..4_400).map(|number| format!("/{}/", number / 1_100))), ["/0/", "/1/", "/2/"]);
+        let three_bursts_and_a_loop = (0..600).map(|number| format!("/{}/", (number / 100).min(3)));
+        assert_eq!(busy(three_bursts_and_a_loop), ["/0/", "/3/"]);
         assert!(busy((0..3_000).map(|number| format!("/{}/k", number % 10))).is_empty());
         assert!(busy((0..300).map(|_| "/no-slash".to_owned())).is_empty());
     }
@@ -144,7 +148,7 @@ mod tests {
         let (mut rng, destination) = (TestRng::new(1), Destination::within(Arc::new(InMemory::new())));
         let (mut files, mut added) = (ChangeFiles::new().expect("room"), Vec::new());
         // The files grow after they were stored, and transactions span them.
-        for (run, numbers) in [("first", 0..600), ("second", 600..900)] {
+        for (run, numbers) in [("first", 0..1_200), ("second", 1_200..1_500)] {
             for number in numbers {
                 let key = ["/a/k", "/a/", "/b/k", "/b/l", "/a", "/a0"][rng.roll(6)];
                 let (revision, change) =
