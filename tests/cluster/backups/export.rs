@@ -64,6 +64,8 @@ fn exported_tenant_runs_on_etcd_and_in_a_branch_with_nothing_of_other_tenants() 
         ("--prefix /mail/ --as /registry/", "/mail/secret is encrypted"),
         ("--prefix /shpo/", "no such keys"),
         ("--prefix=", "needs --yes"),
+        (r"--from \x00", "needs --yes"),
+        ("--prefix /mail/ --as /registry/ --except /mail/typo", "--except /mail/typo matches no key"),
     ] {
         restore(&format!("{flags} --to-file {file}"), false, error);
         let mut names = fs::read_dir(cluster.path("")).expect("a directory").flatten().map(|entry| entry.file_name());
@@ -116,9 +118,10 @@ fn tenant_is_restored_to_a_while_ago_except_for_its_heartbeats() {
     let flags = format!("--prefix /shop/ --at {}s --except /shop/beats/ --except /shop/nodes/", now() - saved);
     let restore = ["restore", &dest, "--delete", "--bump-revision=9"].into_iter().chain(flags.split(' '));
     let output = braid(&restore.collect::<Vec<_>>());
-    assert!(output.contains("3 keys restored") && output.contains("replace --at with --revision"), "{output}");
+    assert!(output.contains("3 keys restored") && output.contains("implies --batch"), "{output}");
     assert_eq!(run(&server, "get /shop/ --prefix --print-value-only"), ["old", "old", "new", "new", "new"]);
-    assert_ne!(server.revision_of("/shop/a"), server.revision_of("/shop/b"), "only --batch shares revisions");
+    assert!(!output.contains("matches no key"), "{output}");
+    assert_eq!(server.revision_of("/shop/a"), server.revision_of("/shop/b"));
 }
 
 #[test]

@@ -74,7 +74,7 @@ def arrive() -> subprocess.Popen[bytes]:
     expected = objects(with_revisions=False)
     stop(apiserver)
     run("etcdctl", f"--endpoints={etcd}", "snapshot", "save", f"{WORK}/old.db")
-    braid("restore", f"{WORK}/old.db", "--prefix=/registry/", "--as=/shop/", "--bump-revision=1000000", "--with-leases", "--batch", "--yes")
+    braid("restore", f"{WORK}/old.db", "--prefix=/registry/", "--as=/shop/", "--bump-revision=1000000", "--with-leases", "--yes")
     apiserver = start_apiserver(*on_braid("shop"), ENCRYPTION)
     assert objects(with_revisions=False) == expected
     return apiserver

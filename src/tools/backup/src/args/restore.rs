@@ -33,7 +33,7 @@ pub struct RestoreArgs {
 
     /// Restore the cluster as of this time, such as 2026-12-20T14:00:00Z, or this long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = moment, conflicts_with = "revision")]
-    pub at: Option<RestoreTime>,
+    pub at: Option<i64>,
 
     /// Id of the cluster to restore; needed if there are backups of several clusters
     #[arg(long, value_name = "ID", value_parser = cluster)]
@@ -71,7 +71,7 @@ pub struct RestoreArgs {
     #[arg(long, requires = "keys")]
     pub delete: bool,
 
-    /// With --prefix: write up to 128 keys in one transaction. Much faster, but those keys share a revision, which a running Kubernetes does not expect
+    /// With --prefix: write up to 128 keys in one transaction. Much faster, but those keys share a revision, which a running Kubernetes does not expect. Implied by a --bump-revision above 0
     #[arg(long, requires = "keys")]
     pub batch: bool,
 
@@ -126,15 +126,6 @@ pub struct RestoreArgs {
     pub mark_compacted: Option<bool>,
 }
 
-/// The value of `--at`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RestoreTime {
-    /// Since 1970.
-    pub seconds: i64,
-    /// It was given as a duration, so a repeated command means another time.
-    pub is_relative: bool,
-}
-
 impl RestoreArgs {
     /// The first key to restore and the first one not to, if only some are restored. An empty one is no bound.
     pub fn keys(&self) -> Option<(Bytes, Bytes)> {
@@ -168,13 +159,10 @@ pub(crate) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
 /// Length of a time up to its minutes.
 const MINUTES: usize = "2026-12-20T14:00".len();
 
-/// Parses a time, or a duration before now.
-fn moment(text: &str) -> Result<RestoreTime, String> {
+/// Parses a time, or a duration before now, to seconds since 1970.
+fn moment(text: &str) -> Result<i64, String> {
     if let Ok(ago) = duration(text.trim()) {
-        return Ok(RestoreTime {
-            seconds: crate::backup::now().saturating_sub_unsigned(ago.as_secs()).max(0),
-            is_relative: true,
-        });
+        return Ok(crate::backup::now().saturating_sub_unsigned(ago.as_secs()).max(0));
     }
     let mut full = text.trim().replace(' ', "T");
     // The time zone may follow the minutes.
@@ -182,7 +170,7 @@ fn moment(text: &str) -> Result<RestoreTime, String> {
         full.insert_str(MINUTES, ":00");
     }
     let time = OffsetDateTime::parse(&full, &Rfc3339);
-    time.map(|time| RestoreTime { seconds: time.unix_timestamp(), is_relative: false }).map_err(|_| {
+    time.map(OffsetDateTime::unix_timestamp).map_err(|_| {
         format!(
             "{text:?} is not a time with a time zone, such as 2026-12-20T14:00:00Z or 2026-12-20T15:00:00+01:00, nor a \
              duration such as 10m"
@@ -203,7 +191,7 @@ mod tests {
         let texts =
             ["2026-12-20T14:00:00Z", "2026-12-20 14:00Z", " 2026-12-20T15:00+01:00 ", "2026-12-20 09:30:00-04:30"];
         for text in texts {
-            assert_eq!(moment(text), Ok(RestoreTime { seconds: 1_797_775_200, is_relative: false }), "{text}");
+            assert_eq!(moment(text), Ok(1_797_775_200), "{text}");
         }
         for wrong in ["", "2026-12-20", "2026-12-20 14:00", "2026-12-20T14:00:00", "yesterday", "10", "-10m"] {
             assert!(moment(wrong).is_err(), "{wrong}");
@@ -214,8 +202,8 @@ mod tests {
     fn a_duration_counts_back_from_now() {
         for (text, ago) in [("10m", 600), ("1h30m", 5_400), ("2d", 172_800)] {
             let (before, time, after) = (crate::backup::now(), moment(text).expect(text), crate::backup::now());
-            assert!(time.is_relative && (before..=after).contains(&(time.seconds + ago)), "{text}");
+            assert!((before..=after).contains(&(time + ago)), "{text}");
         }
-        assert_eq!(moment("4000000000d").map(|time| time.seconds), Ok(0));
+        assert_eq!(moment("4000000000d"), Ok(0));
     }
 }

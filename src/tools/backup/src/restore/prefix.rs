@@ -50,6 +50,8 @@ const UNBATCHED_KEYS_MAX: u64 = 10_000;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const UNFINISHED: &str = "not all keys were written; the same command continues with the rest";
 const IN_USE: &str = "This cluster is in use, and its clients will see the restored values immediately.";
+const IMPLIED_BATCH: &str =
+    "\n--bump-revision implies --batch: keys share revisions, so stop a Kubernetes that uses them first";
 const ANY_KEY: &str = "The target prefix is empty, so any key may be overwritten.";
 const BUMP_RISK: &str = "A raised revision is permanent: --auto-compaction-mode revision then discards all history, \
                          and braid migrate can no longer keep an etcd in sync.";
@@ -113,8 +115,11 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>) -> Result<()> {
         );
     }
     let (puts, deletes) = (plan.missing + plan.different, if args.delete { plan.extra } else { 0 });
+    // Running clients may expect a revision for each key, as Kubernetes does. Those of an explicit import are stopped.
+    let is_batched = args.batch || requested.is_some();
     let mut summary = plan.summary(args.delete);
-    summary.extend(batch_advice(args.batch, puts + deletes));
+    summary.extend(batch_advice(is_batched, puts + deletes));
+    summary.extend((is_batched && !args.batch).then_some(IMPLIED_BATCH));
     if args.dry_run {
         for version in plan.deletes.finish()? {
             print(format_args!("- {}", escape(key_of(&version?.1))))?;
@@ -146,7 +151,7 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>) -> Result<()> {
             let now = revision::raise(&client, raised).await?;
             say(format_args!("raised the cluster's revision from {current} to {now}"));
         }
-        let writer = KeyWriter::new(&client, args.batch, puts + deletes);
+        let writer = KeyWriter::new(&client, is_batched, puts + deletes);
         apply(plan, &leases, writer).await
     };
     let restored = restored.await;

@@ -12,6 +12,7 @@ use braid_archive::block::is_ours;
 use braid_archive::manifest::{Part, hex, unhex};
 use braid_archive::name::format_time;
 use braid_archive::order::{ChangeOrder, NewestFilter, RevisionedChange, key_of};
+use braid_command::key_text::escape;
 use braid_command::progress;
 use braid_control::pb::{RestorePart, RestoreProgress};
 use braid_proto::pb::{RestoredChange, RestoredTxn};
@@ -65,7 +66,7 @@ impl BackupSource {
         let path = Path::new(&args.backup);
         let target = match (args.revision, args.at) {
             (Some(revision), _) => RestorePoint::Revision(revision),
-            (None, Some(time)) => RestorePoint::Time(time.seconds),
+            (None, Some(time)) => RestorePoint::Time(time),
             (None, None) => RestorePoint::Newest,
         };
         if is_destination(&args.backup) {
@@ -87,10 +88,6 @@ impl BackupSource {
                 past.revision,
                 counted(past.links.len(), "backup", "backups")
             ));
-            if args.at.is_some_and(|time| time.is_relative) {
-                let revision = past.revision;
-                crate::backup::say(format_args!("to repeat this restore, replace --at with --revision {revision}"));
-            }
             let needs_leases = args.with_leases || args.to_file.is_some() || args.branch.is_some();
             let others = if args.keys().is_some() && !needs_leases {
                 RestoredMetadata::default()
@@ -214,13 +211,14 @@ impl BackupSource {
 
     /// Reads and sorts the keys that `args` selects. The backup must have been opened with the same `args`. Blocks.
     pub fn sort_range(&self, args: &RestoreArgs) -> Result<SortedRange> {
-        let (start, end) = args.keys().unwrap_or_default();
+        let ((start, end), mut unmatched) = (args.keys().unwrap_or_default(), args.except.clone());
         let bar = progress::items("reading changes", None);
         let (mut sorter, mut added, mut count) = (Sorter::new(ChangeOrder::Key, SNAPSHOT_RUN_BYTES), anyhow::Ok(()), 0);
         let mut add = |(revision, change): RevisionedChange| {
             bar.inc(1);
             let key = key_of(&change);
             let is_in_range = *key >= start && (end.is_empty() || *key < end);
+            unmatched.retain(|except| !key.starts_with(&except.0));
             if added.is_ok() && is_in_range && !args.except.iter().any(|except| key.starts_with(&except.0)) {
                 count += 1;
                 added = sorter.add((revision, copied(change)));
@@ -243,7 +241,11 @@ impl BackupSource {
         };
         // If the sorter has failed, the reader only knows that it was stopped.
         added?;
-        Ok(SortedRange { revision: revision?, versions: sorter.finish()?, count, ttls })
+        let revision = revision?;
+        for except in unmatched {
+            warn(format_args!("--except {} matches no key in the backup", escape(&except.0)));
+        }
+        Ok(SortedRange { revision, versions: sorter.finish()?, count, ttls })
     }
 }
 

@@ -25,7 +25,7 @@ use crate::args::restore::RestoreArgs;
 use crate::backup::say;
 use crate::restore::source::{BackupSource, SortedRange};
 
-const ALL_KEYS: &str = "The prefix is empty, so the file will have the keys of all tenants.";
+const ALL_KEYS: &str = "With an empty --prefix, or --from without --to, the file may have the keys of all tenants.";
 
 /// Writes a new file that only its owner can read. It gets its name once it is complete.
 pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, path: &Path) -> Result<()> {
@@ -33,8 +33,8 @@ pub async fn run(args: &RestoreArgs, source: Arc<BackupSource>, path: &Path) -> 
     // Reading the backup may take long, so these mistakes are reported first.
     ensure!(!path.exists(), "{} exists already: delete it, or specify another --to-file", path.display());
     tempfile::tempfile_in(&dir).with_context(failed)?;
-    if args.to_file.is_some() && args.prefix.as_ref().is_some_and(|prefix| prefix.0.is_empty()) {
-        confirm(args.yes, "export all keys", ALL_KEYS)?;
+    if args.to_file.is_some() && args.keys().is_some_and(|(_, end)| end.is_empty()) {
+        confirm(args.yes, "export these keys", ALL_KEYS)?;
     }
     let sorted = super::read(args, &source).await?;
     let revision = source.bumped_revision(sorted.revision, args.bump_revision.unwrap_or(0)).await?;

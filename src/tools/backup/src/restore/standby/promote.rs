@@ -95,7 +95,7 @@ impl Promotion<'_> {
         let Some(time) = self.args.at else {
             return Ok((self.args.revision.map(|revision| Moment { time: 0, revision, read_by: None }), None));
         };
-        let (moment, doubt) = point_in_time::at(&source.destination, self.cluster, time.seconds).await?;
+        let (moment, doubt) = point_in_time::at(&source.destination, self.cluster, time).await?;
         Ok((Some(moment), doubt))
     }
 
