@@ -10,6 +10,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_auth::Access;
 use braid_common::budget::{Overhead, OverheadCharge, SMALL_BYTES, UNCOUNTED_BYTES, WRITE_COPIES, wait_in};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
@@ -33,6 +34,7 @@ use crate::admission::{AdmissionLane, AdmissionSlot, BACKLOG_SHARE, CallClass, F
 use crate::context::ProxyContext;
 use crate::in_flight::ClientInFlight;
 use crate::in_flight::unsent::UnsentResponse;
+use crate::request_recorder::annotate;
 use memory_wait::RequestMemory;
 
 thread_local! {
@@ -88,6 +90,11 @@ impl CallOrigin {
     /// Calls `change` with the origin of the current call.
     pub fn with<T>(change: impl FnOnce(&mut Self) -> T) -> Option<T> {
         CURRENT.with_borrow_mut(|origin| origin.as_mut().map(change))
+    }
+
+    /// Frees the current call's slot in its user's lane. A call that waits for its client to read must not block the user's other clients.
+    pub fn release_user_slot() {
+        drop(Self::with(|origin| origin.user_slot.take()));
     }
 }
 
@@ -169,6 +176,7 @@ impl ProxyContext {
             let (queued, flow) =
                 (Instant::now(), self.flow(&client, request.metadata().as_ref(), request.extensions().get()));
             let flow = if demand.class == CallClass::Scan { flow.of_range(&demand.range_end) } else { flow };
+            self.note_if_permitted(request);
             // Boxed, because few calls get here.
             slot = Box::pin(self.queue(&lane, &client, flow, backlog, demand.bytes, deadline)).await?;
             if !is_write {
@@ -179,6 +187,17 @@ impl ProxyContext {
         CallOrigin::with(|origin| origin.client.score().note_begun());
         let memory = RequestMemory::take(self, demand.bytes, timeouts.deadline).await?;
         Ok(Admitted { timeouts, slot, memory })
+    }
+
+    /// A call that waits may fail before it is authorised. That failure counts for a quota only if the call's user may use its key.
+    fn note_if_permitted<T>(&self, request: &Request<T>) {
+        let user = self.auth.known_user(request.metadata().as_ref(), request.extensions().get());
+        annotate::permitted_if(|key| match &user {
+            Some(user) => self.auth.read(|users| {
+                users.is_permitted(user, Access::Read, key, b"") || users.is_permitted(user, Access::Write, key, b"")
+            }),
+            None => self.auth.is_off(),
+        });
     }
 
     /// Charges a request of `bytes` while it arrives or waits. Small requests need no charge.
@@ -230,10 +249,11 @@ impl ProxyContext {
         let (_wait, unsent) = (trace::wait(RequestPhase::Throttle), &client.unsent);
         let is_crowded =
             self.in_flight.is_nearly_full() || (bytes >= UNCOUNTED_BYTES && self.in_flight.message_fill() > 0.75);
-        if !unsent.allows_call()
-            && (!self.may_park() || wait_in(&unsent.calls, deadline, || unsent.allows_call()).await.is_none())
-        {
-            return Err(self.budget().rejection().into());
+        if !unsent.allows_call() {
+            CallOrigin::release_user_slot();
+            if !self.may_park() || wait_in(&unsent.calls, deadline, || unsent.allows_call()).await.is_none() {
+                return Err(self.budget().rejection().into());
+            }
         }
         if !self.config.admission_control || self.lacks_leader() {
             return Ok(None);

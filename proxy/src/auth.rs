@@ -49,6 +49,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use crate::audit;
+use crate::request_recorder::annotate;
 use config::AuthConfig;
 use load_failure::LoadFailure;
 pub(crate) use long_poll::request_users;
@@ -429,10 +430,14 @@ impl Caller {
         &self,
         needs: impl FnOnce() -> Result<RequiredPermissions, EtcdStatus>,
     ) -> Result<AllowedRequest, Status> {
-        let Some(known) = &self.0 else { return Ok(AllowedRequest(None)) };
+        let Some(known) = &self.0 else {
+            annotate::permitted_if(|_| true);
+            return Ok(AllowedRequest(None));
+        };
         let needs = needs()?;
         let version = known.auth.version();
         known.auth.may(&known.name, &needs.ranges).inspect_err(|_| audit::denied(&needs.ranges))?;
+        annotate::permitted_if(|_| true);
         Ok(AllowedRequest(Some(Box::new(GrantedAccess { known: known.clone(), needs, version }))))
     }
 
@@ -500,7 +505,7 @@ impl Caller {
     /// Attributes the current call to this caller.
     pub(crate) fn note_user(&self) {
         if let Some(known) = &self.0 {
-            crate::request_recorder::annotate::user(&known.name);
+            annotate::user(&known.name);
         }
     }
 

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_insight::load::{self, LoadSketches, NAME_BYTES_MAX, RequestUsage, SampleLabels, cut, cut_text};
 use braid_insight::slow_requests::{RequestPhase, SlowestRequests, fit};
-use braid_proto::error;
 use braid_proto::pb::{Failure, LoadSources, SlowRequest};
 use braid_store_client::trace::{self, RequestTrace};
 use braid_world::clocks::MonotonicTime;
@@ -168,10 +167,7 @@ impl CallRecording {
             annotations.count(&usage);
         }
         let requests = &annotations.meter.requests;
-        // Otherwise anybody could raise a tenant's bill by naming its keys.
-        let is_stranger =
-            matches!(code, Code::PermissionDenied | Code::Unauthenticated) || message == error::USER_EMPTY.message;
-        if !is_stranger {
+        if annotations.is_permitted {
             let (received_bytes, sent_bytes) = (annotations.request_bytes, annotations.response.bytes);
             let failures = u64::from(!call.is_served(code));
             requests.quotas.add(&annotations.key, QuotaUse { requests: 1, failures, received_bytes, sent_bytes });

@@ -1,7 +1,7 @@
 //! Limits on the requests in progress of single users (`braid admin limit`).
 //!
-//! A limited user has two [lanes](crate::admission), each with the user's limit: one for gets, and one for all other calls. So the health
-//! check of a Kubernetes API server, which is a get, never waits behind that server's lists. A call keeps its slot until its response is sent.
+//! A limited user has three [lanes](crate::admission), each with the user's limit: for gets, writes and scans. So the health checks and the
+//! leader elections of a Kubernetes API server never wait behind that server's lists. A call keeps its slot until its response is sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,11 +21,11 @@ use crate::context::ProxyContext;
 use crate::request_recorder::annotate;
 
 /// A response of which nothing is sent for this long gives up its slot. Otherwise one unreachable client would block all others of its user.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
+const STALLED_AFTER: Duration = Duration::from_secs(2);
 
-/// The lanes of each limited user: for gets, and for all other calls.
+/// The lanes of each limited user: for gets, writes and scans.
 #[derive(Default)]
-pub struct UserLimits(ArcSwap<BTreeMap<String, [Arc<AdmissionLane>; 2]>>);
+pub struct UserLimits(ArcSwap<BTreeMap<String, [Arc<AdmissionLane>; 3]>>);
 
 /// Keeps a call's slot in its user's lane while the response is sent, until all copies are dropped.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ impl UserLimits {
     pub fn set(&self, limits: &[RequestLimit]) {
         let (mut before, mut after) = (BTreeMap::clone(&self.0.load()), BTreeMap::new());
         for RequestLimit { user, requests, .. } in limits {
-            let lanes = before.remove(user).unwrap_or_else(|| [(); 2].map(|()| AdmissionLane::of_user()));
+            let lanes = before.remove(user).unwrap_or_else(|| [(); 3].map(|()| AdmissionLane::of_user()));
             lanes.iter().for_each(|lane| lane.set_fixed_limit(Some(*requests as usize)));
             after.insert(user.clone(), lanes);
         }
@@ -52,7 +52,12 @@ impl UserLimits {
     ) -> Option<(Arc<str>, Arc<AdmissionLane>)> {
         let limits = self.0.load();
         let user = (!limits.is_empty()).then(user)??;
-        let lane = Arc::clone(&limits.get(&*user)?[usize::from(class != CallClass::Get)]);
+        let [gets, writes, scans] = limits.get(&*user)?;
+        let lane = Arc::clone(match class {
+            CallClass::Get => gets,
+            CallClass::Write | CallClass::LargeWrite => writes,
+            CallClass::Scan => scans,
+        });
         Some((user, lane))
     }
 }
@@ -85,6 +90,7 @@ impl ProxyContext {
         let (user, lane) = self.heartbeater.user_limits.lane(demand.class, user)?;
         let flow = CallOrigin::with(|origin| origin.user_slot.is_none().then_some(origin.client.flow))??.of_any_host();
         let flow = if demand.class == CallClass::Scan { flow.of_range(&demand.range_end) } else { flow };
+        self.note_if_permitted(request);
         // Boxed, because few calls need it.
         Some(Box::pin(async move {
             let _wait = trace::wait(RequestPhase::Throttle);
@@ -136,19 +142,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn calls_beyond_the_limit_wait_fairly_and_gets_pass_them() {
+    async fn calls_beyond_the_limit_wait_fairly_and_gets_and_writes_pass_lists() {
         let limits = UserLimits::default();
         assert!(limits.lane(CallClass::Scan, || panic!("no user is identified without a limit")).is_none());
         set(&limits, Some(2));
         assert!(limits.lane(CallClass::Scan, || Some("bob".into())).is_none());
         let mut lists = [(); 5].map(|()| call(&limits, CallClass::Scan, 1, false));
         let mut slots: Vec<_> = lists.iter_mut().filter_map(poll).collect();
-        let mut write = call(&limits, CallClass::Write, 2, false);
-        assert!(slots.len() == 2 && poll(&mut write).is_none());
-        assert!(poll(&mut call(&limits, CallClass::Get, 3, false)).is_some());
+        let mut other = call(&limits, CallClass::Scan, 2, false);
+        assert!(slots.len() == 2 && poll(&mut other).is_none());
+        for class in [CallClass::Get, CallClass::Write, CallClass::LargeWrite] {
+            assert!(poll(&mut call(&limits, class, 1, false)).is_some());
+        }
 
         slots.pop();
-        slots.push(poll(&mut write).expect("the connection without a slot is next"));
+        slots.push(poll(&mut other).expect("the connection without a slot is next"));
         assert!(poll(&mut lists[2]).is_none());
         set(&limits, Some(3));
         slots.push(poll(&mut lists[2]).expect("the limit was raised"));

@@ -126,6 +126,7 @@ impl WaitingRead {
                     && self.take_turn(context, retry_at, deadline).await
             }
             (true, Some(unsent)) if context.may_park() => {
+                CallOrigin::release_user_slot();
                 self.first_of_connection = wait_in(&unsent.reads, deadline, || unsent.allows_large_read()).await;
                 self.first_of_connection.is_some()
             }

@@ -39,6 +39,8 @@ pub(super) struct CallAnnotations {
     pub is_write: bool,
     pub has_failed_comparison: bool,
     pub is_over_quota: bool,
+    /// Whether the caller may use `key`. Only then does the call count for a quota, or anybody could raise a tenant's bill.
+    pub is_permitted: bool,
 }
 
 /// The keys that a response returns or has deleted, and the bytes that it returns.
@@ -87,6 +89,11 @@ pub fn txn(txn: &TxnRequest, bytes: usize) {
 /// A quota or its user's limit rejects it. Unlike a full or overloaded store, which gives the same error, that is the client's fault.
 pub fn over_quota() {
     with(|annotations| annotations.is_over_quota = true);
+}
+
+/// Its caller may use its first key, if `may_use` says so.
+pub fn permitted_if(may_use: impl FnOnce(&[u8]) -> bool) {
+    with(|annotations| annotations.is_permitted = may_use(&annotations.key));
 }
 
 pub fn range_response(answer: &RangeResponse) {
@@ -152,6 +159,7 @@ impl CallAnnotations {
             is_write: matches!(method, "LeaseGrant" | "LeaseRevoke"),
             has_failed_comparison: false,
             is_over_quota: false,
+            is_permitted: false,
         }
     }
 

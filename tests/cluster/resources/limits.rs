@@ -83,7 +83,7 @@ fn is_rejected(etcdctl: &Etcdctl, args: &[&str]) -> bool {
 }
 
 #[test]
-fn a_limited_user_waits_behind_its_own_list_except_for_gets_watches_and_keep_alives() {
+fn a_limited_user_has_only_its_own_lists_wait_behind_its_lists() {
     let (cluster, runtime) = (TestCluster::dev(&["--bcrypt-cost=4"]), Runtime::new().expect("a runtime"));
     let (etcdctl, url) = (Etcdctl::of(&cluster), cluster.endpoints[0].as_str());
     enable_users(&etcdctl);
@@ -92,26 +92,25 @@ fn a_limited_user_waits_behind_its_own_list_except_for_gets_watches_and_keep_ali
     let lease = etcdctl.json(&[ANN, "lease", "grant", "600"])["ID"].as_i64().expect("an id");
     cluster.admin(&[ROOT, "limit", "set", "ann", "--requests", "1"]);
 
-    let ann_writes = [ANN, "put", "/ann/0-0", "v"];
-    // An unread list keeps the slot for a few seconds. A slow machine may need several attempts.
-    wait_for("one unread list to outlast the requests that do not wait", || {
-        let list = runtime.spawn(login(Some(0)).list());
-        let is_held = is_rejected(&etcdctl, &ann_writes) && {
-            assert!(!is_rejected(&etcdctl, &[ANN, "get", "/ann/health"]));
-            assert!(!is_rejected(&etcdctl, &[BOB, "put", "/bob/k", "v"]));
-            etcdctl.lines(&[ANN, "lease", "keep-alive", "--once", &format!("{lease:x}")]);
-            RunningProgram::start(etcdctl.command().args([ANN, "watch", "/ann/0-0", "--rev=1"])).says("PUT");
-            is_rejected(&etcdctl, &ann_writes)
-        };
-        list.abort();
-        is_held.then_some(())
-    });
-
     let ann = login(None);
     let lists = runtime.block_on(futures::future::join_all((0..24).map(|_| ann.clone().list())));
     assert_eq!(lists, [5_000; 24], "requests with enough time only wait");
-    let _unread = runtime.spawn(login(Some(0)).list());
-    wait_for("an unread response to give up its slot", || (!is_rejected(&etcdctl, &ann_writes)).then_some(()));
+
+    // Each unread list keeps the slot for a moment, so together they outlast the test.
+    let frozen = login(Some(0));
+    let unread: Vec<_> = (0..100).map(|_| runtime.spawn(frozen.clone().list())).collect();
+    let ann_lists = [ANN, "get", "/ann/0-1", "--prefix"];
+    wait_for("the unread lists to hold the slot", || is_rejected(&etcdctl, &ann_lists).then_some(()));
+    for _ in 0..3 {
+        assert!(!is_rejected(&etcdctl, &[ANN, "get", "/ann/health"]));
+        assert!(!is_rejected(&etcdctl, &[ANN, "put", "/ann/0-0", "v"]));
+        assert!(!is_rejected(&etcdctl, &[BOB, "get", "/bob/", "--prefix"]));
+    }
+    etcdctl.lines(&[ANN, "lease", "keep-alive", "--once", &format!("{lease:x}")]);
+    RunningProgram::start(etcdctl.command().args([ANN, "watch", "/ann/0-0", "--rev=1"])).says("PUT");
+    assert_eq!(runtime.block_on(ann.list()), 5_000, "another connection gets its turn");
+    wait_for("the slot to be held still", || is_rejected(&etcdctl, &ann_lists).then_some(()));
+    assert!(unread.iter().all(|list| !list.is_finished()));
     let calls = || cluster.admin(&[ROOT, "calls"])["kinds"][0]["failures"].as_array().cloned().unwrap_or_default();
     let failure = wait_for("the rejections", || calls().into_iter().find(|one| one["reason"] == "too many requests"));
     assert_eq!([&failure["user"], &failure["is_mistake"]], [&json!("ann"), &json!(true)]);
@@ -132,11 +131,11 @@ fn the_response_of_the_gateway_counts_for_a_certificate_user() {
         let mut curl = curl.arg(format!("{url}/v3/kv/range")).stdout(Stdio::piped()).spawn().expect("curl");
         let mut stdout = curl.stdout.take().expect("a pipe");
         stdout.read_exact(&mut [0]).expect("the response begins");
-        let is_held = is_rejected(&app, &["put", "other", "v"]);
+        let is_held = is_rejected(&app, &["get", "other", "--prefix"]);
         curl.kill().and_then(|()| curl.wait()).expect("curl ends");
         is_held.then_some(())
     });
-    app.put("other", "v");
+    app.lines(&["get", "other", "--prefix"]);
 }
 
 #[test]
@@ -190,6 +189,8 @@ fn a_quota_has_exact_counters_under_its_name_until_it_is_removed() {
     etcdctl.error(&[ANN, "get", "/ann/k", "--rev=1000000"], b"");
     etcdctl.error(&[BOB, "get", "/ann/k"], b"");
     etcdctl.error(&["get", "/ann/k"], b"");
+    // This is rejected as too large before the permission is checked.
+    etcdctl.error(&[BOB, "put", "/ann/k"], &vec![b'v'; 1_700_000]);
     let counters = |label| Vec::from_iter(series(url, label).into_iter().filter(|line| line.contains("_total")));
     let put_bytes = 2 + "/ann/k".len() + 2 + "value".len();
     let received = format!("received_bytes_total {}", 3 * put_bytes);
@@ -225,7 +226,7 @@ fn limits_and_names_are_checked_and_survive_a_restart_and_a_restore() {
             (&["limit", "set", "root", "--requests=1"][..], "root cannot be limited"),
             (&["limit", "set", "ann", "--requests=0"], "specify 1 to"),
             (&["limit", "remove", "bob"], "there is none"),
-            (&["quota", "set", "/mail/", "--name=mail"], "has no quota"),
+            (&["quota", "set", "/mail/", "--name=mail"], "there is none"),
             (&["quota", "set", "/mail/", "--bytes=8GiB", "--name=shop"], "two quotas"),
         ] {
             let said = cluster.admin_rejects(args);

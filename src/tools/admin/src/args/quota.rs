@@ -43,7 +43,7 @@ pub enum LimitCommand {
         /// The user's name, which for a certificate is its common name
         #[arg(value_name = "USER")]
         limited_user: String,
-        /// Requests in progress at each proxy; reads of single keys are counted separately, so that health checks do not wait for lists
+        /// Requests in progress at each proxy; ranges, writes and reads of single keys are counted separately
         #[arg(long, value_name = "COUNT")]
         requests: u32,
     },
