@@ -104,13 +104,13 @@ pub const ROWS: &[PathRule] = &[
     row("/braid.Admin/", &[Clients, Cluster], Rejected, Administrator),
     row("/braid.Admin/Health", &[Clients, Cluster], Rejected, Monitor),
     row("/braid.Admin/Load", &[Clients, Cluster], Rejected, Monitor),
-    // Users who neither administer nor monitor see only the quotas of prefixes that they may read.
+    // Users who neither administer nor monitor see only their own limit, and the quotas of prefixes that they may read.
     row("/braid.Admin/QuotaList", &[Clients, Cluster], Rejected, User),
     row("/braid.Admin/PeerCredential", &[Clients, Cluster], Rejected, Root),
     row("/braid.Inspect/", &[Clients], Rejected, Administrator),
     row("/braid.Bundle/", &[Clients, Cluster], Rejected, Root),
     row("/braid.Archival/", &[Clients], Rejected, Root),
-    // Monitors may hold only the newest revision, and read only sizes.
+    // Monitors learn the revisions without holding history, and read only sizes.
     row("/braid.Archival/KeepHistory", &[Clients], Rejected, Monitor),
     row("/braid.Archival/ReadVersions", &[Clients], Rejected, Monitor),
     row("/braid.Restoration/", &[Clients], Rejected, Root),

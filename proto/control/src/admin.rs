@@ -48,7 +48,7 @@ pub mod messages {
 /// documentation. The messages are in [`messages`].
 ///
 /// The kind is `question`, `order` (its response has a text for people, `failed`), `diagnosis` (a question that members answer even if
-/// they know of no leader), `recent` (a question about recent use, whose answer depends on the caller's rights) or `secret` (a question
+/// they know of no leader), `recent` (a question about the last hour, whose answer depends on the caller's rights) or `secret` (a question
 /// that only root may ask, and that is audited).
 /// `repeat` is `Freely` if a second copy of the call does no harm, even if it arrives after later calls; otherwise `IfNotDone`.
 #[macro_export]
@@ -78,7 +78,7 @@ macro_rules! admin_calls {
             /// Pauses, resumes and configures schedulers. A late copy would undo a later change.
             scheduler_set(SchedulerSetRequest) -> SchedulerSetResponse: order, IfNotDone;
             /// Quotas and how much of each is used, and request limits.
-            quota_list(QuotaListRequest) -> QuotaListResponse: recent, Freely;
+            quota_list(QuotaListRequest) -> QuotaListResponse: question, Freely;
             /// Operators in progress, and those that have ended.
             operator_list(OperatorListRequest) -> OperatorListResponse: question, Freely;
             /// Cancels operators. The second time it fails, because there are none.

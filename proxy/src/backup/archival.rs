@@ -4,6 +4,7 @@
 //! client has taken the previous one, so a slow client slows down the reading.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_control::audit::Audited;
 use braid_control::pb::archival_server::Archival;
@@ -26,7 +27,7 @@ use super::{
     PAGES_READY, PageSink, history_hold, leases, must_be_whole, overtaken, read_in_order, step, timeouts, users,
 };
 use crate::audit::{self, Pollers};
-use crate::auth::RightsAge;
+use crate::auth::{Caller, RightsAge};
 use crate::backup::settings;
 use crate::context::ProxyContext;
 use crate::control_calls::ControlCalls as _;
@@ -35,6 +36,8 @@ use crate::control_calls::ControlCalls as _;
 const PLACE_BYTES_MAX: usize = 1_024;
 /// The error of a failed run is cut after this, because placement stores it.
 const FAILURE_CHARS_MAX: usize = 500;
+/// A reading of sizes ends if its client takes no page for this long, because it holds history.
+const SIZES_STALL_MAX: Duration = Duration::from_secs(60);
 
 pub struct ArchivalService {
     context: Arc<ProxyContext>,
@@ -47,10 +50,10 @@ impl ArchivalService {
     }
 
     /// Fails unless the caller is root, or a monitor whose request `is_for_sizes`.
-    async fn authorize(&self, request: &Request<impl Audited + Sync>, is_for_sizes: bool) -> Result<(), Status> {
+    async fn authorize(&self, request: &Request<impl Audited + Sync>, is_for_sizes: bool) -> Result<Caller, Status> {
         audit::request(request.get_ref());
         let caller = self.context.caller(request, RightsAge::Newest, self.context.timeouts(request.metadata())).await?;
-        if is_for_sizes && caller.is_monitor() { Ok(()) } else { caller.require_root() }
+        if is_for_sizes && caller.is_monitor() { Ok(caller) } else { caller.require_root().map(|()| caller) }
     }
 
     async fn ask_placement(&self, request: DestinationHoldRequest) -> Result<DestinationHoldResponse, Status> {
@@ -71,7 +74,8 @@ impl Archival for ArchivalService {
         &self,
         request: Request<KeepHistoryRequest>,
     ) -> Result<Response<Self::KeepHistoryStream>, Status> {
-        self.authorize(&request, *request.get_ref() == KeepHistoryRequest::default()).await?;
+        // A monitor only learns the revisions. A hold without an end could fill the tenants' quotas.
+        let holds = self.authorize(&request, true).await?.is_root();
         let KeepHistoryRequest { revision, all_cuts } = request.into_inner();
         must_be_whole(&self.context).await?;
         let context = Arc::clone(&self.context);
@@ -92,13 +96,15 @@ impl Archival for ArchivalService {
         };
         let (responses, sent) = mpsc::channel(1);
         _ = responses.try_send(Ok(response));
-        tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                () = responses.closed() => {}
-                never = history_hold::keep(&context, revision) => match never {},
-            }
-        });
+        if holds {
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = responses.closed() => {}
+                    never = history_hold::keep(&context, revision) => match never {},
+                }
+            });
+        }
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
     }
 
@@ -111,9 +117,9 @@ impl Archival for ArchivalService {
             request.into_inner();
         must_be_whole(&self.context).await?;
         if sizes_only {
-            // A block has values. And stores take the revision for a bound, which only root is trusted with.
+            // A block has values. And only root may choose a revision, which stores take for a bound, and whose history is held.
             block_compacted = None;
-            revision = revision.min(read_revision::take(&self.context.sequencer, super::step()).await?.revision);
+            revision = read_revision::take(&self.context.sequencer, step()).await?.revision;
         } else if start.is_empty() {
             self.context.heartbeater.begin_backup(revision);
         }
@@ -123,19 +129,23 @@ impl Archival for ArchivalService {
         tokio::spawn(async move {
             let (sender, mut read) = mpsc::channel(1);
             let pages = PageSink { sender, block_compacted };
-            let taken = responses.clone();
+            let (taken, stall_max) = (responses.clone(), if sizes_only { SIZES_STALL_MAX } else { Duration::MAX });
             // Ends when the receiver is dropped.
             let passing = async move {
                 while let Some(VersionsResponse { mut versions, block, .. }) = read.recv().await {
                     let value_bytes = versions.iter_mut().filter(|_| sizes_only).map(remove_value).collect();
-                    if taken.send(Ok(ReadVersionsResponse { versions, floor: None, block, value_bytes })).await.is_err()
-                    {
+                    let page = ReadVersionsResponse { versions, floor: None, block, value_bytes };
+                    if taken.send_timeout(Ok(page), stall_max).await.is_err() {
                         return;
                     }
                 }
             };
             let reading = async {
-                let floor = read_in_order(&context, KeyRange::user(&start, &end), None, revision, &pages).await;
+                let floor = tokio::select! {
+                    biased;
+                    floor = read_in_order(&context, KeyRange::user(&start, &end), None, revision, &pages) => floor,
+                    never = history_hold::keep(&context, revision), if sizes_only => match never {},
+                };
                 drop(pages);
                 floor
             };

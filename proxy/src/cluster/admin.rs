@@ -1,11 +1,15 @@
 //! braid's Admin service on the client port: forwards calls to placement's leader.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_control::admin::messages;
 use braid_control::pb::admin_server::Admin;
+use braid_control::pb::{QuotaListRequest, QuotaListResponse};
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::error;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::audit;
@@ -16,14 +20,35 @@ use redact::Redact as _;
 
 mod redact;
 
+/// How long tenants share one list of quotas. Any user may ask for it, and it costs placement's leader milliseconds.
+const SHARED_QUOTAS_AGE_MAX: Duration = Duration::from_secs(1);
+
 pub struct AdminForwarder {
     context: Arc<ProxyContext>,
     placement: Arc<PlacementClient>,
+    /// The last list of all quotas that was fetched for a tenant, and when it arrived.
+    shared_quotas: Mutex<Option<(QuotaListResponse, Instant)>>,
 }
 
 impl AdminForwarder {
     pub fn new(context: Arc<ProxyContext>, placement: Arc<PlacementClient>) -> Self {
-        Self { context, placement }
+        Self { context, placement, shared_quotas: Mutex::default() }
+    }
+
+    /// All quotas and limits for an administrator or a monitor. Any other user gets its own.
+    async fn list_quotas(&self, request: Request<QuotaListRequest>) -> Result<QuotaListResponse, Status> {
+        let timeouts = self.context.timeouts(request.metadata());
+        let caller = self.context.caller(&request, RightsAge::Newest, timeouts).await;
+        let (caller, deadline) = (caller.map_err(|status| self.explain(status))?, timeouts.deadline);
+        if caller.is_monitor() || caller.is_admin() {
+            return self.placement.quota_list(QuotaListRequest {}, deadline).await.map_err(admin_error);
+        }
+        let mut shared = self.shared_quotas.lock().await;
+        let fresh = match shared.take() {
+            Some((all, at)) if at.elapsed() < SHARED_QUOTAS_AGE_MAX => (all, at),
+            _ => (self.placement.quota_list(QuotaListRequest {}, deadline).await.map_err(admin_error)?, Instant::now()),
+        };
+        Ok(redact::own_quotas(&shared.insert(fresh).0, &caller))
     }
 
     /// Names the members in `status` if the caller's rights could not be checked for lack of a leader, and no login is required.
@@ -40,7 +65,6 @@ impl AdminForwarder {
 /// Fails unless `caller` may make a call whose answer is [redacted](redact). A call that is not listed here is only for administrators.
 fn authorize(caller: &Caller, method: &str) -> Result<(), Status> {
     match method {
-        "quota_list" => Ok(()),
         "health" | "load" if caller.is_monitor() => Ok(()),
         _ => caller.require_admin(),
     }
@@ -48,6 +72,9 @@ fn authorize(caller: &Caller, method: &str) -> Result<(), Status> {
 
 /// Hands on a call, if its caller may make it.
 macro_rules! hand_on {
+    (question: $self:ident, $request:ident, quota_list) => {
+        $self.list_quotas($request).await.map(Response::new)
+    };
     // Rights are placement's to say, and so nobody would be told why it has no leader. Then those count that are known here, and
     // before any are, anybody is told who of placement's members is missing.
     (diagnosis: $self:ident, $request:ident, $method:ident) => {{

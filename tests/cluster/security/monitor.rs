@@ -1,13 +1,17 @@
 //! The role `braid-monitor`, and the quotas that a tenant sees. `access::permissions` makes every other call as a monitor.
 
+use std::time::Instant;
+
+use braid_control::pb::admin_client::AdminClient;
 use braid_control::pb::archival_client::ArchivalClient;
-use braid_control::pb::{KeepHistoryRequest, ReadVersionsRequest};
+use braid_control::pb::{KeepHistoryRequest, QuotaListRequest, ReadVersionsRequest};
 use serde_json::Value;
+use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
 use crate::api::etcdctl::Etcdctl;
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, wait_for};
 
 const VALUE: &str = "classified";
 
@@ -27,6 +31,9 @@ fn start() -> TestCluster {
     for prefix in ["/mail/", "/shop/"] {
         cluster.admin(&["quota", "set", prefix, "--bytes", "1GiB"]);
         ["old", VALUE].into_iter().for_each(|value| root.put(&format!("{prefix}key"), value));
+    }
+    for user in ["app", "shop"] {
+        cluster.admin(&["limit", "set", user, "--requests", "4"]);
     }
     cluster
 }
@@ -50,9 +57,8 @@ fn a_monitor_sees_health_load_and_sizes_and_a_tenant_its_own_quota() {
     };
     assert_eq!(["mon", "keeper", "shop"].map(quotas), ["/mail//shop/", "/mail//shop/", "/shop/"]);
 
-    cluster.admin(&["limit", "set", "app", "--requests", "4"]);
     let limits = |user| ask(user, "limit list")["limits"].as_array().unwrap().len();
-    assert_eq!(["mon", "keeper", "shop"].map(limits), [1, 1, 0]);
+    assert_eq!(["mon", "keeper", "shop"].map(limits), [2, 2, 1]);
 
     assert!(ask("mon", "health")["findings"].is_array());
     let usage = ask("mon", "usage --bytes");
@@ -89,8 +95,9 @@ async fn a_monitor_gets_no_values_from_the_calls_of_backups() {
     let cluster = start();
     let endpoint = Endpoint::from_shared(cluster.endpoints[0].clone()).unwrap();
     let mut archival = ArchivalClient::new(cluster.security.clients().dialler("mon").connect(endpoint).await.unwrap());
-    let old = archival.keep_history(KeepHistoryRequest { revision: 1, all_cuts: false }).await;
-    assert_eq!(old.unwrap_err().code(), Code::PermissionDenied);
+    let mut hold = archival.keep_history(KeepHistoryRequest::default()).await.unwrap().into_inner();
+    assert!(hold.message().await.unwrap().is_some());
+    assert_eq!(timeout(WAIT_TIMEOUT, hold.message()).await.expect("a monitor holds no history").unwrap(), None);
     let request = ReadVersionsRequest { revision: i64::MAX, block_compacted: Some(0), ..Default::default() };
     assert_eq!(archival.read_versions(request.clone()).await.unwrap_err().code(), Code::PermissionDenied);
 
@@ -101,4 +108,19 @@ async fn a_monitor_gets_no_values_from_the_calls_of_backups() {
         lengths.extend(page.value_bytes);
     }
     assert_eq!(lengths, [10, 3, 10, 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_gets_at_most_one_new_list_of_quotas_per_second() {
+    let cluster = start();
+    let endpoint = Endpoint::from_shared(cluster.endpoints[0].clone()).unwrap();
+    let mut shop = AdminClient::new(cluster.security.clients().dialler("shop").connect(endpoint).await.unwrap());
+    let mut limit = async || shop.quota_list(QuotaListRequest {}).await.unwrap().into_inner().quotas[0].limit_bytes;
+    let begun = Instant::now();
+    assert_eq!(limit().await, 1 << 30);
+    cluster.admin(&["quota", "set", "/shop/", "--bytes", "2GiB"]);
+    while limit().await != 2 << 30 {
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "the list is never fetched again");
+    }
+    assert!(begun.elapsed().as_secs() >= 1, "placement was asked again after {:?}", begun.elapsed());
 }

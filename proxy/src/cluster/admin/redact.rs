@@ -24,14 +24,16 @@ pub trait Redact {
 impl Redact for EventsResponse {}
 impl Redact for VitalsResponse {}
 
-impl Redact for QuotaListResponse {
-    fn redact(&mut self, caller: &Caller) {
-        if !caller.is_monitor() && !caller.is_admin() {
-            // A tenant gets only the fields that are named here, so none that is added later shows other tenants.
-            let Self { header, mut quotas, has_auto_compaction, .. } = std::mem::take(self);
-            quotas.retain(|quota| caller.may_read(&quota.prefix, &prefix_end(&quota.prefix)));
-            *self = Self { header, quotas, has_auto_compaction, ..Self::default() };
-        }
+/// The part of `all` that a tenant may see. It has only the fields that are named here, so none that is added later shows other tenants.
+pub fn own_quotas(all: &QuotaListResponse, tenant: &Caller) -> QuotaListResponse {
+    let quotas = all.quotas.iter().filter(|quota| tenant.may_read(&quota.prefix, &prefix_end(&quota.prefix)));
+    let limits = all.request_limits.iter().filter(|limit| tenant.name() == Some(limit.user.as_str()));
+    QuotaListResponse {
+        header: all.header.clone(),
+        quotas: quotas.cloned().collect(),
+        request_limits: limits.cloned().collect(),
+        has_auto_compaction: all.has_auto_compaction,
+        ..QuotaListResponse::default()
     }
 }
 

@@ -161,7 +161,7 @@ async fn measure(tally: &mut UsageCounter, client: &CommandClient, connect_args:
     let explain = |status: Status| client.explain(client.url(), &status);
     let session = client.session().await.map_err(explain)?;
     let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-    // Stores keep the revision while this stream is open.
+    // `Gate::Since0_8`: a server of 0.7.0 keeps the revision only while this stream is open.
     let mut hold =
         archival.keep_history(session.request(KeepHistoryRequest::default())).await.map_err(explain)?.into_inner();
     let held = hold.message().await.map_err(explain)?.context("the server closed the stream; try again")?;
