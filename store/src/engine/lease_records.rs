@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use braid_proto::key::{KeyRange, lease_key};
-use braid_proto::pb::{LeaseRow, StoredLease};
+use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
 use braid_rows::{DB, ReadOptions, WriteBatch};
 use braid_store_core::pipeline::with_stored_ranges;
 use braid_store_core::view::Damaged;
@@ -81,8 +81,9 @@ pub(super) fn write(db: &DB, rows: &[LeaseRow], batch: &mut WriteBatch) -> Resul
                     Some(earlier) => earlier.map(Cow::into_owned),
                     None => read(&reader, row.id)?,
                 };
-                // Only a salvaged database can lack the record: rows may be lost there, or be newer than the entry.
-                Some(Cow::Owned(with_stored_ranges(logged, stored.unwrap_or_default().ranges)))
+                // A salvaged database may lack the record. The lease's keys may then be anywhere, so one range covers all keys (rule L1).
+                let ranges = stored.map_or_else(|| vec![LeaseRange::default()], |stored| stored.ranges);
+                Some(Cow::Owned(with_stored_ranges(logged, ranges)))
             }
             whole => whole.as_ref().map(Cow::Borrowed),
         };

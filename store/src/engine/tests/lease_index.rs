@@ -371,6 +371,19 @@ fn logged_ranges_are_joined_with_the_stored_record_in_any_batching() {
 }
 
 #[test]
+fn a_lease_whose_stored_ranges_are_lost_covers_all_keys() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let data = RegionData::open(open(&dir), &region(), Arc::default());
+    let record = |ranges| StoredLease { ttl: 60, ranges, ..StoredLease::default() };
+    let registration = record(vec![LeaseRange { start: key(1), end: key(2) }]);
+    let checkpoint = record(Vec::new());
+    let rows =
+        [(1, registration), (2, checkpoint)].map(|(id, lease)| LeaseRow { id, lease: Some(lease), keeps_ranges: true });
+    data.apply(&[], &[], &rows, WriteBatch::default()).expect("applied");
+    assert_eq!(data.leases().expect("readable"), [1, 2].map(|id| (id, record(vec![LeaseRange::default()]))));
+}
+
+#[test]
 fn records_of_leases_follow_their_keys_through_a_split() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);
