@@ -115,7 +115,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Write)).await?;
         let caller = self.context.caller(&request, RightsAge::Newest, admitted.timeouts).await?;
-        let call = RequestContext::authorized(admitted.timeouts, None).reporting_lost_regions();
+        let call = RequestContext::confirmed(admitted.timeouts).reporting_lost_regions();
         audit::with(|record| _ = record.text("lease", format!("{:016x}", request.get_ref().id)));
         let reading = call.with_timeouts(call.timeouts.reading(request.metadata()));
         permissions::may_all(&self.context, &caller, Access::Write, &[request.get_ref().id], reading).await?;
@@ -159,7 +159,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let admitted = self.context.admit(&mut request, CallDemand::of(CallClass::Scan)).await?;
         let caller = self.context.caller(&request, RightsAge::Newest, admitted.timeouts).await?;
-        let call = RequestContext::authorized(admitted.timeouts, None).reporting_lost_regions();
+        let call = RequestContext::confirmed(admitted.timeouts).reporting_lost_regions();
         self.context.may_read(Some(call.timeouts)).await?;
         let list = list::list(&self.context, call).await?;
         if !caller.is_root() {

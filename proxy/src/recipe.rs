@@ -82,7 +82,7 @@ impl RecipeContext {
     /// The context of a single step of a caller that was [identified](Self::identify). Only the caller limits the time for waiting in a queue.
     fn step(&self, by: &RecipeCaller) -> RequestContext {
         let timeouts = Timeouts::within(self.context.config.request_timeout);
-        RequestContext::authorized(Timeouts { require_leader: by.require_leader, ..timeouts }, None)
+        RequestContext::confirmed(Timeouts { require_leader: by.require_leader, ..timeouts })
     }
 
     /// The caller's lease, or a new one that is not renewed.

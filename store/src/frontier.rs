@@ -292,7 +292,9 @@ fn points_elsewhere(reason: &refused::Reason) -> bool {
 pub async fn confirm_newest(region: &RegionPeer, auth_version: Option<u64>) -> Option<i64> {
     let leader = leader(region).1?;
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
-    let call = RequestContext::authorized(Timeouts::within(NEWEST_TIMEOUT), auth_version);
+    let timeouts = Timeouts::within(NEWEST_TIMEOUT);
+    let authorized = |version| RequestContext::authorized(timeouts, version);
+    let call = auth_version.map_or_else(|| RequestContext::confirmed(timeouts), authorized);
     match region.context().cluster.call_store(leader, &region.handle().region(), &op, call).await {
         Ok(region_response::Result::Frontier(response)) => {
             let is_applied = response.index <= region.handle().applied_index();

@@ -53,7 +53,7 @@ pub async fn hash_kv(
     request: HashKvRequest,
     metadata: &MetadataMap,
 ) -> Result<HashKvResponse, Status> {
-    let overall = RequestContext::authorized(Timeouts::of(metadata, UNLIMITED), None).reporting_lost_regions();
+    let overall = RequestContext::confirmed(Timeouts::of(metadata, UNLIMITED)).reporting_lost_regions();
     // Starting again is no progress.
     let call = for_one_step(overall);
     let mut attempt = 0;

@@ -92,7 +92,10 @@ impl ProxyContext {
             let is_checked = rights != RightsAge::Newest && auth_refusals < CHECKED_ATTEMPTS;
             let auth_version = is_checked.then(|| self.auth.version());
             sabotage!(A1, let auth_version = None);
-            let call = RequestContext::authorized(timeouts, auth_version);
+            let call = match auth_version {
+                Some(version) => RequestContext::authorized(timeouts, version),
+                None => RequestContext::confirmed(timeouts),
+            };
             let call = if Memory::REPORTS_SHORTAGE { call.reporting_shortage() } else { call };
             let refusal: Status = match attempt(call).await {
                 Ok(response) if memory.has_room_for(&response) => return Ok(response),
@@ -149,7 +152,8 @@ impl ProxyContext {
     }
 }
 
-/// Whether other users or roles might have allowed the request that has failed with `status`.
+/// Whether other users or roles might have allowed the request that has failed with `status`. A denial is one of etcd's own
+/// errors, which this process has made, and which etcd defines by code and text.
 pub(crate) fn is_denial(status: &Status) -> bool {
     let denials = [error::PERMISSION_DENIED, error::USER_EMPTY, error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION];
     denials.iter().any(|denial| status.code() == denial.code && status.message() == denial.message)

@@ -31,12 +31,11 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
-    /// The context of a client's request that is authorised by this version of users and roles. The version is `None` only if the request
-    /// needs no later check, because its proxy has asked placement for the permissions since the request arrived.
-    pub fn authorized(timeouts: Timeouts, auth_version: Option<u64>) -> Self {
+    /// The context of a client's request that is authorised by this version of users and roles.
+    pub fn authorized(timeouts: Timeouts, auth_version: u64) -> Self {
         Self {
             timeouts,
-            auth_version: auth_version.unwrap_or(UNCHECKED),
+            auth_version,
             lost_after: None,
             reports_large_deletes: false,
             reports_shortage: false,
@@ -44,9 +43,15 @@ impl RequestContext {
         }
     }
 
+    /// The context of a client's request that needs no later check, because its proxy has asked placement for the permissions since the
+    /// request arrived.
+    pub fn confirmed(timeouts: Timeouts) -> Self {
+        Self::authorized(timeouts, UNCHECKED)
+    }
+
     /// The context of work that needs no client's permissions, and must end within `timeout`.
     pub fn internal(timeout: Duration) -> Self {
-        Self::authorized(Timeouts::within(timeout), None)
+        Self::authorized(Timeouts::within(timeout), UNCHECKED)
     }
 
     /// The version of users and roles that has authorised the request. If that version is outdated, the next step fails (rule A1).
@@ -124,8 +129,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_context_with_another_deadline_keeps_its_permissions() {
-        let (call, later) =
-            (RequestContext::authorized(Timeouts::within(SECOND), Some(7)), Instant::now() + 9 * SECOND);
+        let (call, later) = (RequestContext::authorized(Timeouts::within(SECOND), 7), Instant::now() + 9 * SECOND);
         let moved = [call.with_deadline(later), call.with_timeouts(Timeouts::within(9 * SECOND))];
         assert_eq!(moved.map(|call| call.deadline()), [later; 2]);
         let others = [
@@ -144,7 +148,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_internal_and_confirmed_requests_are_never_outdated() {
-        let first_version = RequestContext::authorized(Timeouts::within(SECOND), Some(0));
+        let first_version = RequestContext::authorized(Timeouts::within(SECOND), 0);
         assert!(first_version.is_auth_outdated(1));
         for call in [RequestContext::internal(SECOND), first_version.after_auth_check()] {
             assert_eq!(call.auth_version(), None);

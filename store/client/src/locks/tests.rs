@@ -333,8 +333,7 @@ async fn who_would_change_nothing_gives_up_what_is_locked() {
 #[tokio::test(start_paused = true)]
 async fn transaction_keeps_its_age_across_attempts() {
     let world = World::new([ScriptedLockResponse::Fails]);
-    let call =
-        RequestContext::authorized(Timeouts::of(&tonic::metadata::MetadataMap::new(), Duration::from_secs(7)), None);
+    let call = RequestContext::confirmed(Timeouts::of(&tonic::metadata::MetadataMap::new(), Duration::from_secs(7)));
     let parts = [part(1, "a", &[]), part(2, "n", &[])];
     assert!(TxnLocks::take(&world.regions, &world.hints, &parts, call).await.is_err());
     tokio::time::advance(Duration::from_secs(2)).await;

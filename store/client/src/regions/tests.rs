@@ -51,10 +51,10 @@ async fn a_process_that_is_cut_off_looks_for_leaders_only_for_a_moment() {
         }
     };
     let long = Duration::from_secs(7);
-    let (why, took) = region_call(RequestContext::authorized(Timeouts::within(long).when_partitioned(), None)).await;
+    let (why, took) = region_call(RequestContext::confirmed(Timeouts::within(long).when_partitioned())).await;
     assert!(why == error::NO_LEADER.message && took < long / 4, "without a route: {why} after {took:?}");
     add_leaderless(&regions);
-    let (why, took) = region_call(RequestContext::authorized(Timeouts::within(long).when_partitioned(), None)).await;
+    let (why, took) = region_call(RequestContext::confirmed(Timeouts::within(long).when_partitioned())).await;
     assert!(why == error::NO_LEADER.message && took < long / 4, "with a route: {why} after {took:?}");
     let (why, took) = region_call(RequestContext::internal(long)).await;
     assert!(why == error::TIMEOUT.message && took > long / 2, "{why} after {took:?}");
@@ -80,7 +80,7 @@ async fn a_later_step_of_a_request_that_was_cut_off_looks_for_its_leader_as_well
     regions.add_local(StoreId(1), Arc::new(Elected::default()));
     let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
     regions.router.learn(vec![Region { id: 7, epoch, peers: vec![Peer::voter(1, 1)], ..Region::default() }]);
-    let call = RequestContext::authorized(Timeouts::within(Duration::from_secs(7)).when_partitioned(), None);
+    let call = RequestContext::confirmed(Timeouts::within(Duration::from_secs(7)).when_partitioned());
     // The steps before have taken this long.
     tokio::time::advance(Duration::from_secs(2)).await;
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });

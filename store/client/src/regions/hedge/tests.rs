@@ -375,8 +375,7 @@ async fn page_keeps_its_deadline_after_its_store_was_given_up_for_a_moment() {
     let range = RangeRequest { range_end: "z".into(), ..RangeRequest::default() };
     let op = region_request::Op::Read(ReadRequest { range: Some(range), ..ReadRequest::default() });
     let begun = Instant::now();
-    let call =
-        RequestContext::authorized(Timeouts::within(LONG / 6).reading(&tonic::metadata::MetadataMap::new()), None);
+    let call = RequestContext::confirmed(Timeouts::within(LONG / 6).reading(&tonic::metadata::MetadataMap::new()));
     let misleads = async {
         sleep(LONG / 3).await;
         regions.router.find_cached(b"k").expect("known").set_leader(HEIR);
