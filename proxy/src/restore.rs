@@ -506,7 +506,8 @@ async fn skip_to(numbers: &RevisionClient, revision: i64) -> Result<(), Status> 
 async fn put_blocks(context: &ProxyContext, keys: BackupKeys) -> Result<BackupPosition, Status> {
     let request = RestoreRequest { keys: Some(Box::new(keys)), by_key: true, ..RestoreRequest::default() };
     let sent = put_in(Arc::clone(&context.regions), Bytes::new(), request).await?;
-    sent.position.ok_or_else(|| Status::failed_precondition("braid: the store cannot take these blocks of a backup"))
+    // The region of the first key is always found, so only the size can be refused.
+    sent.position.ok_or_else(|| error::REQUEST_TOO_LARGE.into())
 }
 
 /// Sends one part to a region. Retries if the outcome is unknown because the region's leader has changed. An earlier call may have

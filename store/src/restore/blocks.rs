@@ -10,10 +10,12 @@ use braid_common::backup_blocks::KeyCursor;
 use braid_common::budget::WRITE_COPIES;
 use braid_proto::frozen_text::NOT_RESTORED;
 use braid_proto::key::{KeyRange, strip_user, user_key};
+use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
-    BackupKeys, BackupPosition, RegionEpoch, RegionResponse, RestoreResponse, RestoredChange, region_response,
+    BackupKeys, BackupPosition, Busy, Refusal, RegionEpoch, RegionResponse, RestoreResponse, RestoredChange,
+    region_response,
 };
-use braid_store_core::pipeline::{Command, busy};
+use braid_store_core::pipeline::Command;
 use braid_store_core::view::Damaged;
 use braid_world::world;
 use tokio::time::Instant;
@@ -29,6 +31,8 @@ const FILE_BYTES_MAX: usize = 24 << 20;
 const BUDGET_SHARE: usize = 24;
 /// The most memory of the transactions in one entry. The region's other requests wait while it evaluates them.
 const TRANSACTION_BYTES_MAX: usize = 8 << 20;
+/// The pause before a request that has found no memory is sent again, with all its blocks.
+const MEMORY_PAUSE_MS: u32 = 300;
 
 /// `once_more`: an earlier request may have loaded the keys.
 pub async fn serve(
@@ -49,10 +53,15 @@ pub async fn serve(
     let budget = region.context().cluster.budget();
     let file_bytes = world::limit(FILE_BYTES_MAX.min(budget.limit() / BUDGET_SHARE) >> 10) << 10;
     let sizes = || keys.blocks.iter().map(|block| block.uncompressed_bytes as usize);
-    let bytes = file_bytes.min(sizes().sum()) + sizes().max().unwrap_or(0);
+    let packed: usize = keys.blocks.iter().map(|block| block.compressed.len()).sum();
+    let bytes = packed + WRITE_COPIES * (file_bytes.min(sizes().sum()) + sizes().max().unwrap_or(0));
     // A value that is too large for the budget takes half of it, instead of making the backup useless.
-    let charged = budget.take_for_write(bytes.min(budget.limit() / WRITE_COPIES / 2), begun + timeout / 4).await;
-    let Ok(charge) = charged else { return refusal(busy("the store has no memory for a part of a restore")) };
+    let Some(charge) = budget.try_take(bytes.min(budget.limit() / 2)) else {
+        // The request waits at its proxy, which holds the blocks anyway.
+        let what = "the store has no memory for a part of a restore".to_owned();
+        let busy = Busy { what, retry_after_ms: MEMORY_PAUSE_MS, ..Busy::default() };
+        return refusal(Refusal { reason: Some(Reason::Busy(busy)) });
+    };
 
     let peer = Arc::clone(&region);
     let made = world::off_thread(move || (convert(&peer, &keys, once_more, file_bytes, begun + timeout / 2), charge));
@@ -131,6 +140,7 @@ mod tests {
         match store.call(1, region_request::Op::Restore(request)).await.result {
             Some(region_response::Result::Restore(response)) => Ok(response.position.expect("it was sent blocks")),
             Some(region_response::Result::Error(error)) => Err(error.message),
+            Some(region_response::Result::Refusal(Refusal { reason: Some(Reason::Busy(busy)) })) => Err(busy.what),
             other => panic!("{other:?}"),
         }
     }
@@ -146,6 +156,12 @@ mod tests {
         let why = send(&store, &damaged).await.expect_err("the keys are out of order");
         assert!(why.starts_with(NOT_RESTORED) && why.contains("k03"), "{why}");
 
+        // The file and one block would fit, but not all blocks beside them.
+        let budget = region.context().cluster.budget().clone();
+        let others = budget.take_anyway(budget.available() / 8 * 7 - WRITE_COPIES * (FILE_BYTES_MAX + (2 << 20)));
+        assert!(send(&store, &blocks).await.expect_err("there is no room").contains("no memory"));
+        drop(others);
+
         let first = send(&store, &blocks).await.expect("sound");
         assert!((16..=24).contains(&first.blocks) && !first.is_repeat, "{first:?}");
         assert_eq!((first.changes, first.next_key), (first.blocks.into(), format!("k{:02}", first.blocks).into()));
@@ -157,7 +173,7 @@ mod tests {
         let files = region.data().database().live_files().expect("listed");
         let rows = files.iter().filter(|file| file.column_family_name == crate::engine::LATEST);
         assert_eq!(rows.map(|file| file.num_entries).sum::<u64>(), KEYS as u64);
-        assert_eq!(region.context().cluster.budget().held(), 0);
+        assert_eq!(budget.held(), 0);
         drop(region);
         store.close().await;
     }

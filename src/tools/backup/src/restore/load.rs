@@ -58,6 +58,10 @@ const TASKS_PER_CORE: f64 = 4.0;
 const PART_BYTES_MIN: usize = 4 << 20;
 /// Enough for a file that the stores need not merge, even if the data cannot be compressed.
 const PART_BYTES_MAX: usize = 20 << 20;
+/// Requests shrink to this if the stores take no more of them.
+const SHRUNK_PART_BYTES_MIN: usize = 1 << 20;
+/// `Gate::Since0_8`: the most memory of a part that is sent uncompressed.
+const PLAIN_PART_BYTES_MAX: usize = 8 << 20;
 const LEASES_PER_MESSAGE: usize = 256;
 /// How long one request is repeated while endpoints respond, but cannot complete it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -251,6 +255,7 @@ impl RestoreTarget {
     ) -> Result<Option<u64>> {
         let (at_once, part_bytes) = shares(cluster, self.client.endpoint_count(), affordable_tasks());
         let takes_blocks = ClusterVersion::from_wire(cluster.cluster_version).allows(Gate::Since0_8);
+        let plain_bytes = (!takes_blocks).then_some(part_bytes.min(PLAIN_PART_BYTES_MAX));
         // The first key that each unfinished task may not have loaded completely.
         let next_keys: RefCell<BTreeMap<usize, Bytes>> =
             RefCell::new(tasks.iter().map(|task| task.start.clone()).enumerate().collect());
@@ -265,12 +270,21 @@ impl RestoreTarget {
                 let (progress, sent) = (RestoreProgress { next_key, ..begun.clone() }, blocks.len());
                 let keys =
                     BackupKeys { blocks, start: start.clone(), is_last: sent == window.blocks.len(), ..range.clone() };
-                let position = self.send_blocks(&mut turn, keys, progress.clone(), takes_blocks).await?;
+                let position = self.send_blocks(&mut turn, keys, progress.clone(), plain_bytes).await?;
                 bar.inc(position.changes);
-                window.blocks.drain(..sent.min(position.blocks as usize));
-                bytes_max = if position.is_repeat { PART_BYTES_MIN } else { part_bytes };
+                let taken = window.blocks.drain(..sent.min(position.blocks as usize));
+                // The last block stays if a history may continue. Counting it as taken lets requests of one or two blocks grow again.
+                let is_whole = taken.len() + 1 >= sent;
+                let taken_bytes: usize = taken.map(|block| block.compressed.len()).sum();
                 if position.blocks > 0 || position.next_key > start {
                     start = Bytes::copy_from_slice(&position.next_key);
+                    let last_bytes = if position.is_repeat { 0 } else { bytes_max };
+                    bytes_max =
+                        next_part_bytes(last_bytes, if is_whole { bytes_max } else { taken_bytes }).min(part_bytes);
+                    continue;
+                }
+                // The key's history may fit into a request of the full size.
+                if std::mem::replace(&mut bytes_max, part_bytes) < part_bytes {
                     continue;
                 }
                 let mut history = window.take_history(&start, until).await?;
@@ -290,22 +304,22 @@ impl RestoreTarget {
         Ok(counts.into_iter().flatten().next())
     }
 
-    /// Records `progress`, and then loads the first keys of `keys`. `Gate::Since0_8`: unless the cluster `takes_blocks`, they are decoded here.
+    /// Records `progress`, and then loads the first keys of `keys`. `Gate::Since0_8`: with `plain_bytes`, that much is decoded here.
     async fn send_blocks(
         &self,
         turn: &mut usize,
         keys: BackupKeys,
         progress: RestoreProgress,
-        takes_blocks: bool,
+        plain_bytes: Option<usize>,
     ) -> Result<BackupPosition> {
-        if takes_blocks {
+        let Some(plain_bytes) = plain_bytes else {
             let loaded =
                 self.send_request(turn, LoadRestoreRequest { keys: Some(keys), ..Default::default() }, progress);
             return loaded.await?.context("an endpoint has ignored the backup's blocks: upgrade all servers");
-        }
+        };
         let decode = move || {
             let mut cursor = KeyCursor::new(&keys, b"")?;
-            Ok::<_, String>((cursor.transactions(PART_BYTES_MIN)?, cursor.position))
+            Ok::<_, String>((cursor.transactions(plain_bytes)?, cursor.position))
         };
         let (txns, position) = world::off_thread(decode).await?.map_err(Error::msg)?;
         self.send(turn, RestorePart { txns, by_key: true, ..RestorePart::default() }, progress).await.map(|()| position)
@@ -481,6 +495,12 @@ fn shares(cluster: &BeginRestoreResponse, endpoints: usize, affordable: usize) -
     (by_proxies.min(TASKS_PER_SERVER * cluster.stores.max(1) as usize).min(affordable), part_bytes)
 }
 
+/// The size of a range's next request. A store with little memory takes only the first blocks, and the others are sent again. The size falls
+/// slowly from `last_bytes`, because a request also ends early at the end of a region.
+fn next_part_bytes(last_bytes: usize, taken_bytes: usize) -> usize {
+    (last_bytes / 4 * 3).max(taken_bytes / 2 * 3).max(SHRUNK_PART_BYTES_MIN)
+}
+
 pub fn service(session: &EndpointSession) -> RestorationClient<Channel> {
     RestorationClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX)
 }
@@ -530,6 +550,18 @@ impl<T, R> ReadAhead<T, R> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_follow_what_the_store_takes() {
+        let mib_after = |first_mib: usize, store_mib: usize, requests: usize| {
+            let next = |bytes: usize, _| next_part_bytes(bytes, bytes.min(store_mib << 20));
+            (0..requests).fold(first_mib << 20, next) >> 20
+        };
+        assert_eq!(mib_after(20, 4, 5), 6);
+        assert_eq!(mib_after(20, 0, 1), 15, "the end of a region costs no large file");
+        assert_eq!(mib_after(4, 16, 4), 20);
+        assert_eq!(mib_after(20, 0, 20), 1);
+    }
 
     #[test]
     fn more_stores_load_more_ranges_as_far_as_proxies_and_the_machine_allow() {
