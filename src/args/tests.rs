@@ -362,7 +362,7 @@ fn wrong_flags_say_what_to_do() {
         ),
         ("server --unsafe-no-fsync", "--unsafe-no-fsync: braid always syncs writes before acknowledging them"),
         ("restore d --follow --prefix p", "--follow cannot be used with --prefix"),
-        ("restore d --prefix p --to-file f --dry-run", "--to-file cannot be used with --dry-run"),
+        ("restore d --prefix p --to-file f --dry-run", "'--to-file <FILE>' cannot be used with '--dry-run'"),
         ("server -data-dri x", "unknown flag --data-dri; did you mean --data-dir?"),
         ("admin -output json status", "unknown flag -output; flags have two dashes: --output"),
         ("admin -output=json status", "unknown flag -output; flags have two dashes: --output"),
