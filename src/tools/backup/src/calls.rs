@@ -1,5 +1,7 @@
 //! Calls that backups, restores and migrations share.
 
+use std::path::Path;
+
 use anyhow::Result;
 use braid_command::client::{CommandClient, EndpointSession};
 use braid_control::admin::HELD_HISTORY;
@@ -13,10 +15,18 @@ use braid_proto::etcd::etcdserverpb::{
     HashKvRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
     WatchResponse,
 };
+use braid_world::{resource_limits, world};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
+
+/// Key ranges that are loaded in parallel for each store, and copied into a backup through each endpoint.
+pub const TASKS_PER_SERVER: usize = 4;
+/// For more ranges than those, this machine needs so much memory for each. A range holds up to four parts.
+const MEMORY_PER_TASK: u64 = 256 << 20;
+/// The same for its cores. A range mostly waits for the cluster.
+const TASKS_PER_CORE: f64 = 4.0;
 
 /// A watch over all keys. Large responses arrive in fragments.
 pub struct WatchAll {
@@ -114,6 +124,16 @@ pub fn cancelled(reason: &str) -> Status {
         message if message == error::PERMISSION_DENIED.message => Status::permission_denied(message),
         message => Status::aborted(message),
     }
+}
+
+/// How many key ranges this machine can load or back up in parallel.
+pub fn affordable_tasks() -> usize {
+    // A simulation must not depend on the machine.
+    if world::is_simulated() {
+        return TASKS_PER_SERVER;
+    }
+    let by_memory = resource_limits::memory(Path::new("/")).unwrap_or(0) / MEMORY_PER_TASK;
+    ((resource_limits::cores() * TASKS_PER_CORE) as usize).min(by_memory as usize).max(TASKS_PER_SERVER)
 }
 
 #[cfg(test)]

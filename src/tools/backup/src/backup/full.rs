@@ -34,8 +34,7 @@ use super::heartbeat::BackupHeartbeat;
 use super::history_hold::{HistoryHoldGuard, OtherCluster, must_be};
 use super::metadata::{self, MetadataReading};
 use super::part::{FinishedPart, HistoryDropped, PartCopier};
-use crate::calls;
-use crate::restore::load::{TASKS_PER_SERVER, affordable_tasks};
+use crate::calls::{self, TASKS_PER_SERVER, affordable_tasks};
 
 /// Records of finished parts that are read or deleted in parallel.
 const RECORDS_AT_ONCE: usize = 16;

@@ -5,7 +5,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::AuthUserGrantRoleRequest;
 use braid_proto::pb::{BackupKeys, BackupPosition};
 use braid_world::backoff::Backoff;
-use braid_world::{resource_limits, world};
+use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
@@ -47,13 +46,8 @@ use super::scan::BackupScan;
 use super::source::{BackupSource, LoadTask};
 use crate::backup::point_in_time::UNKNOWN_TTL;
 use crate::backup::warn;
+use crate::calls::{TASKS_PER_SERVER, affordable_tasks};
 
-/// Key ranges that are loaded in parallel for each store, and copied into a backup through each endpoint.
-pub const TASKS_PER_SERVER: usize = 4;
-/// For more ranges than those, this machine needs so much memory for each. A range holds up to four parts.
-const MEMORY_PER_TASK: u64 = 256 << 20;
-/// The same for its cores. A range mostly waits for the cluster.
-const TASKS_PER_CORE: f64 = 4.0;
 /// Compressed bytes of a request. It becomes a file in RocksDB, so a proxy with little memory gets fewer at a time rather than tiny ones.
 const PART_BYTES_MIN: usize = 4 << 20;
 /// Enough for a file that the stores need not merge, even if the data cannot be compressed.
@@ -475,16 +469,6 @@ impl RestoreTarget {
         });
         asked.await
     }
-}
-
-/// How many key ranges this machine can load or back up in parallel.
-pub fn affordable_tasks() -> usize {
-    // A simulation must not depend on the machine.
-    if world::is_simulated() {
-        return TASKS_PER_SERVER;
-    }
-    let by_memory = resource_limits::memory(Path::new("/")).unwrap_or(0) / MEMORY_PER_TASK;
-    ((resource_limits::cores() * TASKS_PER_CORE) as usize).min(by_memory as usize).max(TASKS_PER_SERVER)
 }
 
 /// How many key ranges are loaded in parallel, and the compressed bytes of their requests.
