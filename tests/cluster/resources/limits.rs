@@ -91,6 +91,13 @@ fn a_limited_user_has_only_its_own_lists_wait_behind_its_lists() {
     runtime.block_on(login(None).fill());
     let lease = etcdctl.json(&[ANN, "lease", "grant", "600"])["ID"].as_i64().expect("an id");
     cluster.admin(&[ROOT, "limit", "set", "ann", "--requests", "1"]);
+    let ann_lists = [ANN, "get", "/ann/0-1", "--prefix"];
+    wait_for("the limit to reach the proxy", || {
+        let unread = runtime.spawn(login(Some(0)).list());
+        let is_limited = is_rejected(&etcdctl, &ann_lists);
+        unread.abort();
+        is_limited.then_some(())
+    });
 
     let ann = login(None);
     let lists = runtime.block_on(futures::future::join_all((0..24).map(|_| ann.clone().list())));
@@ -99,7 +106,6 @@ fn a_limited_user_has_only_its_own_lists_wait_behind_its_lists() {
     // Each unread list keeps the slot for a moment, so together they outlast the test.
     let frozen = login(Some(0));
     let unread: Vec<_> = (0..100).map(|_| runtime.spawn(frozen.clone().list())).collect();
-    let ann_lists = [ANN, "get", "/ann/0-1", "--prefix"];
     wait_for("the unread lists to hold the slot", || is_rejected(&etcdctl, &ann_lists).then_some(()));
     for _ in 0..3 {
         assert!(!is_rejected(&etcdctl, &[ANN, "get", "/ann/health"]));
