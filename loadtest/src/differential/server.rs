@@ -15,6 +15,8 @@ use crate::client::{AuthChannel, EndpointAddress, KvConnection, send};
 
 /// A request without an answer fails after this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a physical compaction. It rewrites all history, also that from before the run.
+const PHYSICAL_COMPACTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Longer than any run: etcd's largest lease is 285 years.
 const LEASE_SECONDS: i64 = 30 * 24 * 3600;
 
@@ -72,12 +74,12 @@ impl ProgramTarget for ServerTarget {
         if let Some(splitter) = &mut self.splitter {
             splitter.step();
         }
-        match timeout(REQUEST_TIMEOUT, self.send(request.clone())).await {
+        let is_physical = matches!(request, KvOpRequest::Compact(compaction) if compaction.physical);
+        let limit = if is_physical { PHYSICAL_COMPACTION_TIMEOUT } else { REQUEST_TIMEOUT };
+        match timeout(limit, self.send(request.clone())).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(status)) => KvOpResponse::rejected(&status),
-            Err(_) => {
-                KvOpResponse::rejected(&Status::deadline_exceeded(format!("no answer within {REQUEST_TIMEOUT:?}")))
-            }
+            Err(_) => KvOpResponse::rejected(&Status::deadline_exceeded(format!("no answer within {limit:?}"))),
         }
     }
 

@@ -371,7 +371,7 @@ impl CompactionInner {
             SpacePressure::Nothing if has_turn || reclaimer.reads_wait() => PAUSE,
             SpacePressure::Nothing => return None,
         };
-        let took = self.checked(&self.monitors.rewrite, reclaimer.step(need.pressure));
+        let took = self.checked(&self.monitors.rewrite, reclaimer.step(need));
         Some(took.map_or(RETRY, |took| PAUSE_MAX.min(took * rest)))
     }
 

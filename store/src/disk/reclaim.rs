@@ -264,7 +264,8 @@ impl Reclaimer {
     ///
     /// # Errors
     /// The files cannot be read or written.
-    pub fn step(&mut self, want: SpacePressure) -> Result<Duration, ReclaimError> {
+    pub fn step(&mut self, need: ReclaimDemand) -> Result<Duration, ReclaimError> {
+        let (want, priority) = (need.pressure, self.priority(need));
         let (Some(next), Some(files)) = (self.take_next(want), self.db.disk()) else { return Ok(Duration::ZERO) };
         let (begun, floor) = (Instant::now(), self.boundary.floor());
         let (outcome, frees) = match next {
@@ -277,14 +278,13 @@ impl Reclaimer {
             }
             Rewrite::Prefix(range) => (rewrite::through_levels(files, &range, floor)?, true),
             Rewrite::Run(run) => {
-                let priority = if self.is_cluster_closed { Priority::Normal } else { Priority::Low };
                 let outcome = rewrite::together(files, &run.files, floor, priority)?;
                 if outcome == FileRewriteOutcome::Done {
                     self.last_level.note_rewritten(&run);
                 }
                 (outcome, false)
             }
-            Rewrite::File(file) => (rewrite::in_place(files, &file, floor)?, true),
+            Rewrite::File(file) => (rewrite::in_place(files, &file, floor, priority)?, true),
         };
         match outcome {
             FileRewriteOutcome::Done => (self.retry, self.backoff, self.lacks_space) = (None, RETRY, false),
@@ -304,6 +304,12 @@ impl Reclaimer {
         }
         self.worked += begun.elapsed();
         Ok(begun.elapsed())
+    }
+
+    /// A thread with low priority hardly runs on saturated cores. So only rewrites for which nobody waits have that priority.
+    fn priority(&self, need: ReclaimDemand) -> Priority {
+        let is_awaited = need.is_awaited || need.pressure > SpacePressure::Nothing || self.prefixes.is_awaited();
+        if is_awaited || self.is_cluster_closed { Priority::Normal } else { Priority::Low }
     }
 
     /// Takes the rewrite whose turn it is. A kind that has no work is skipped.

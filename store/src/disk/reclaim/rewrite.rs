@@ -56,7 +56,7 @@ pub enum FileRewriteOutcome {
 }
 
 /// The CPU priority of a rewrite in place.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     /// That of RocksDB's own compactions.
     Low,
@@ -84,8 +84,8 @@ pub fn flush_families(db: &braid_rows::DB, families: &[&str]) -> Result<bool, Er
 }
 
 /// Rewrites one file of history or events in its own level, without what is below `floor`. RocksDB adds its [`neighbours`].
-pub fn in_place(db: &DB, file: &LiveFile, floor: i64) -> Result<FileRewriteOutcome, ReclaimError> {
-    together(db, &neighbours(db.live_files()?, file), floor, Priority::Low)
+pub fn in_place(db: &DB, file: &LiveFile, floor: i64, priority: Priority) -> Result<FileRewriteOutcome, ReclaimError> {
+    together(db, &neighbours(db.live_files()?, file), floor, priority)
 }
 
 /// Rewrites `files`, which are neighbours in one level, in that level and without what is below `floor`.
@@ -325,7 +325,9 @@ mod tests {
         let another = ONE_REWRITE.lock();
         std::thread::scope(|scope| {
             scope.spawn(|| sender.send(through_levels(db, &range("a", "z"), 0).expect("readable")));
-            scope.spawn(|| sender.send(in_place(db, &gone, 0).expect("a file that is gone is no failure")));
+            scope.spawn(|| {
+                sender.send(in_place(db, &gone, 0, Priority::Low).expect("a file that is gone is no failure"))
+            });
             assert!(receiver.recv_timeout(Duration::from_millis(200)).is_err(), "another rewrite takes the room");
             drop(another);
             let ended = [(); 2].map(|()| receiver.recv_timeout(Duration::from_secs(60)).expect("it is their turn"));

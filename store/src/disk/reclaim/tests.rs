@@ -60,7 +60,7 @@ fn wanting(want: SpacePressure) -> ReclaimDemand {
 fn work(reclaimer: &mut Reclaimer, need: ReclaimDemand, regions: Option<&RegionRegistry>, now: Instant) -> usize {
     let mut step = || {
         reclaimer.find_work(need, regions, now).expect("readable");
-        (!reclaimer.is_idle()).then(|| reclaimer.step(need.pressure).expect("rewritten"))
+        (!reclaimer.is_idle()).then(|| reclaimer.step(need).expect("rewritten"))
     };
     std::iter::from_fn(&mut step).count()
 }
@@ -106,12 +106,23 @@ fn a_pass_writes_what_it_keeps_once_while_clients_write() {
     while !reclaimer.find_work(need, None, Instant::now()).expect("readable") {
         let before: Vec<String> = files().map(|file| file.name).collect();
         supersede(601);
-        reclaimer.step(need.pressure).expect("rewritten");
+        reclaimer.step(need).expect("rewritten");
         written += files().filter(|file| !before.contains(&file.name)).map(|file| file.size).sum::<usize>();
     }
     let (kept, left) = (400 * (4 << 10), files().map(|file| file.size).sum::<usize>());
     assert!((kept..kept * 11 / 10).contains(&left), "{left} bytes are left of {kept}");
     assert_eq!((written, boundary.dropped()), (left, 201));
+}
+
+#[test]
+fn only_rewrites_for_which_nobody_waits_have_low_priority() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (db, boundary) = open(&dir);
+    let reclaimer = Reclaimer::new(db, boundary);
+    let physical = ReclaimDemand { is_awaited: true, ..ReclaimDemand::default() };
+    let needs = [ReclaimDemand::default(), physical, wanting(SpacePressure::Short), wanting(SpacePressure::Full)];
+    let expected = [Priority::Low, Priority::Normal, Priority::Normal, Priority::Normal];
+    assert_eq!(needs.map(|need| reclaimer.priority(need)), expected);
 }
 
 #[test]
@@ -122,7 +133,7 @@ fn cancelled_rewrite_keeps_its_file_and_is_no_error() {
     let history = || db.live_files().expect("readable").into_iter().find(|file| file.column_family_name == HISTORY);
     let before = history().expect("a file");
     cancel_rewrites(&db);
-    let outcome = rewrite::in_place(db.disk().expect("on disk"), &before, 0).expect("no error");
+    let outcome = rewrite::in_place(db.disk().expect("on disk"), &before, 0, Priority::Low).expect("no error");
     assert_eq!((outcome, history().expect("a file").name), (FileRewriteOutcome::Taken, before.name));
 }
 

@@ -89,7 +89,7 @@ impl SharedStore {
         if self.reclaimer.is_idle() {
             return false;
         }
-        self.reclaimer.step(need.pressure).expect("rewritten");
+        self.reclaimer.step(need).expect("rewritten");
         self.now += Duration::from_secs(1);
         true
     }
