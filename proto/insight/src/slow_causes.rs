@@ -47,7 +47,8 @@ pub fn heavy_user(
     load: &LoadSources,
     has_limit: impl Fn(&str) -> bool,
 ) -> Option<Suspect> {
-    clients::heavy_user(&unexplained(slow, &stores::find(vitals, now_ms)), load, WINDOW_MS / 1_000, has_limit)
+    let slow_stores = stores::find(vitals, now_ms);
+    clients::heavy_user(&unexplained(slow, &slow_stores), load, WINDOW_MS / 1_000, !slow_stores.is_empty(), has_limit)
 }
 
 /// On a slow store, requests wait for each other without being at fault.

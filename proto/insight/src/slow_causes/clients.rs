@@ -22,6 +22,10 @@ const SCAN_COST_PER_SECOND: u64 = 200_000;
 /// Other requests are suspect from one of these rates on, while those of other clients are slow.
 const FLOOD_REQUESTS_PER_SECOND: u64 = 1_000;
 const FLOOD_BYTES_PER_SECOND: u64 = 10 << 20;
+/// A user crowds out the others if it has so many requests in progress on average, while their small requests take this long on average.
+/// That is several times the latency of a put in an idle cluster, but far below that of a slow request.
+const CROWDING_REQUESTS: u64 = 2;
+const CROWDED_LATENCY_US: u64 = 10_000;
 /// Optimistic writers collide now and then. From this rate on they hold each other up.
 const CONFLICTS_PER_SECOND: u64 = 5;
 /// Watch streams are suspect once they were unread for so many seconds in all. A client may pause for less.
@@ -56,12 +60,14 @@ pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> 
     worst(prefixes.map(|prefix| suspect(prefix, prefix.name.clone())))
 }
 
-/// The user that causes two thirds of the load, with lists or a flood, while small requests of other users are slow. Users that
-/// `wait_for_limit` are slow for a reason of their own, and so are requests that wait for a lock.
+/// The user that causes two thirds of the load, with lists or a flood, while small requests of other users are slow or delayed. Users that
+/// `wait_for_limit` are slow for a reason of their own, and so are requests that wait for a lock. If a store is slow, an average says
+/// nothing about the cause.
 pub(super) fn heavy_user(
     slow: &[&SlowRequest],
     load: &LoadSources,
     seconds: u64,
+    has_slow_store: bool,
     wait_for_limit: impl Fn(&str) -> bool,
 ) -> Option<Suspect> {
     let source = load.users.first().filter(|source| percent_of(load, source) > 66 && source.requests >= 2)?;
@@ -72,8 +78,21 @@ pub(super) fn heavy_user(
         is_small && !request.user.is_empty() && request.user != user && !wait_for_limit(&request.user)
     };
     let is_heavy = reads_lists(source, 0, seconds) || has_flood_rate(source, seconds);
-    (is_heavy && slow.iter().filter(is_harmed).count() as u64 >= REPEATED)
+    let crowds = source.took_us / seconds >= CROWDING_REQUESTS * 1_000_000 && !has_slow_store;
+    let harms = slow.iter().filter(is_harmed).count() as u64 >= REPEATED
+        || crowds && are_delayed(&load.users[1..], &wait_for_limit);
+    (is_heavy && harms)
         .then(|| Suspect { user, ..client_of(source, Kind::HeavyClient, describe(load, source, seconds)) })
+}
+
+/// Whether the requests of `users` take long on average. Users that read lists, have many conflicts or wait for a limit are left out.
+fn are_delayed(users: &[LoadSource], wait_for_limit: impl Fn(&str) -> bool) -> bool {
+    let counted = users.iter().filter(|user| {
+        let is_small = user.keys < LIST_KEYS * user.requests && user.conflicts <= user.requests / 4;
+        is_small && !wait_for_limit(&String::from_utf8_lossy(&user.name))
+    });
+    let (requests, took_us) = counted.fold((0, 0), |sum, user| (sum.0 + user.requests, sum.1 + user.took_us));
+    requests >= REPEATED && took_us / requests >= CROWDED_LATENCY_US
 }
 
 /// The share of `source` in all work.

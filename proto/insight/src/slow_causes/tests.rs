@@ -64,6 +64,32 @@ fn a_user_is_named_only_if_it_is_heavy_and_small_requests_of_others_are_slow() {
 }
 
 #[test]
+fn a_user_is_named_if_it_delays_the_others_although_no_request_is_slow() {
+    let other = |name: &'static str, requests, keys, conflicts, mean_ms: u64| {
+        let took_us = requests * mean_ms * 1_000;
+        LoadSource { name: name.into(), requests, keys, conflicts, took_us, ..LoadSource::default() }
+    };
+    let (healthy, slow_disk) = (VitalsTable::default(), stores::tests::with_slow_disk(2));
+    let delayed = other("bob", 100, 100, 0, 20);
+    for (case, lists_at_once, other, stores, is_named) in [
+        ("parallel lists", 24, delayed.clone(), &healthy, true),
+        ("one list at a time in a distant cluster", 1, delayed.clone(), &healthy, false),
+        ("the others wait for a slow disk", 24, delayed, &slow_disk, false),
+        ("the others are fast", 24, other("bob", 100, 100, 0, 5), &healthy, false),
+        ("a hiccup", 24, other("bob", 4, 4, 0, 90), &healthy, false),
+        ("the others read lists too", 24, other("bob", 100, 90_000, 0, 20), &healthy, false),
+        ("the others wait for locks", 24, other("bob", 100, 100, 50, 20), &healthy, false),
+        ("the others wait for their limit", 24, other("limited", 100, 100, 0, 20), &healthy, false),
+    ] {
+        let (name, took_us) = ("ann".into(), lists_at_once * WINDOW_MS * 1_000);
+        let lists = LoadSource { name, cost: 90, requests: 300, keys: 900_000, took_us, ..LoadSource::default() };
+        let load = LoadSources { users: vec![lists, other], ..LoadSources::default() };
+        let found = heavy_user(stores, NOW_MS, &[], &load, |user| user == "limited");
+        assert_eq!(found.is_some(), is_named, "{case}");
+    }
+}
+
+#[test]
 fn lists_from_many_hosts_are_found_by_their_prefix() {
     let prefixes =
         vec![LoadSource { name: "/pods/".into(), cost: 9, requests: 300, keys: 900_000, ..LoadSource::default() }];
