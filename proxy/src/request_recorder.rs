@@ -170,7 +170,9 @@ impl CallRecording {
         if annotations.is_permitted {
             let (received_bytes, sent_bytes) = (annotations.request_bytes, annotations.response.bytes);
             let failures = u64::from(!call.is_served(code));
-            requests.quotas.add(&annotations.key, QuotaUse { requests: 1, failures, received_bytes, sent_bytes });
+            requests
+                .quotas
+                .add(annotations.quota_key(), QuotaUse { requests: 1, failures, received_bytes, sent_bytes });
         }
         if took_us > requests.slow_us_min {
             let details = || details(&annotations, &trace, took_us, code);

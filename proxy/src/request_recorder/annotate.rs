@@ -30,6 +30,8 @@ pub(super) struct CallAnnotations {
     pub user: Option<Arc<str>>,
     pub key: Bytes,
     pub range_end: Bytes,
+    /// The key for whose quota a transaction counts.
+    txn_quota_key: Option<Bytes>,
     /// Further keys that a transaction puts, or that may have failed its comparison. Any of them may be the contended one.
     other_keys: Vec<Bytes>,
     /// The compares of a transaction that writes, unless all are of `key`.
@@ -39,7 +41,7 @@ pub(super) struct CallAnnotations {
     pub is_write: bool,
     pub has_failed_comparison: bool,
     pub is_over_quota: bool,
-    /// Whether the caller may use `key`. Only then does the call count for a quota, or anybody could raise a tenant's bill.
+    /// Whether the caller may use [`Self::quota_key`]. Only then does the call count for a quota, or anybody could raise a tenant's bill.
     pub is_permitted: bool,
 }
 
@@ -77,6 +79,7 @@ pub fn txn(txn: &TxnRequest, bytes: usize) {
         let compared = || txn.compare.first().map(|compare| (compare.key.clone(), compare.range_end.clone()));
         (annotations.key, annotations.range_end) =
             first_keys(txn, annotations.is_write).or_else(compared).unwrap_or_default();
+        annotations.txn_quota_key = annotations.meter.requests.quotas.counted_key(&annotations.key, txn);
         if annotations.is_write {
             annotations.add_puts(txn);
             if txn.compare.iter().any(|compare| compare.key != annotations.key) {
@@ -91,9 +94,9 @@ pub fn over_quota() {
     with(|annotations| annotations.is_over_quota = true);
 }
 
-/// Its caller may use its first key, if `may_use` says so.
+/// Its caller may use the key for whose quota it counts, if `may_use` says so.
 pub fn permitted_if(may_use: impl FnOnce(&[u8]) -> bool) {
-    with(|annotations| annotations.is_permitted = may_use(&annotations.key));
+    with(|annotations| annotations.is_permitted = may_use(annotations.quota_key()));
 }
 
 pub fn range_response(answer: &RangeResponse) {
@@ -152,6 +155,7 @@ impl CallAnnotations {
             user: None,
             key: Bytes::new(),
             range_end: Bytes::new(),
+            txn_quota_key: None,
             other_keys: Vec::new(),
             compares: Vec::new(),
             request_bytes: 0,
@@ -161,6 +165,11 @@ impl CallAnnotations {
             is_over_quota: false,
             is_permitted: false,
         }
+    }
+
+    /// The key for whose quota the call counts.
+    pub fn quota_key(&self) -> &Bytes {
+        self.txn_quota_key.as_ref().unwrap_or(&self.key)
     }
 
     /// Counts `usage` for the call's client, user and keys, if it is sampled.

@@ -3,17 +3,21 @@
 //! They use the crate `prometheus`, because `metrics` cannot end the series of a removed quota.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::{Arc, LazyLock};
 
 use arc_swap::ArcSwap;
+use braid_proto::etcd::etcdserverpb::TxnRequest;
+use braid_proto::key::strip_user;
 use braid_proto::pb::Quota;
+use braid_proto::span::txn_spans;
 use bytes::Bytes;
 use prometheus::{IntCounter, IntCounterVec, register_int_counter_vec};
 
 /// In the order of the fields of [`QuotaUse`].
 static FAMILIES: LazyLock<[IntCounterVec; 4]> = LazyLock::new(|| {
     [
-        ("braid_quota_requests_total", "Requests whose first key is under a quota."),
+        ("braid_quota_requests_total", "Requests for keys under a quota."),
         ("braid_quota_failures_total", "Those of these requests that have failed."),
         ("braid_quota_received_bytes_total", "Bytes of the writes and transactions among these requests."),
         ("braid_quota_sent_bytes_total", "Bytes of the keys and values in their responses."),
@@ -58,20 +62,53 @@ impl QuotaCounters {
 
     /// Counts for the quota that `key` is under, if there is one.
     pub fn add(&self, key: &[u8], QuotaUse { requests, failures, received_bytes, sent_bytes }: QuotaUse) {
-        let quotas = self.0.load();
-        let before = &quotas[..quotas.partition_point(|quota| *quota.prefix <= *key)];
-        if let Some(quota) = before.last().filter(|quota| key.starts_with(&quota.prefix)) {
+        if let Some(quota) = quota_of(&self.0.load(), key) {
             let counts = quota.counters.iter().zip([requests, failures, received_bytes, sent_bytes]);
             counts.filter(|(_, count)| *count > 0).for_each(|(counter, count)| counter.inc_by(count));
         }
     }
+
+    /// The key for which `txn` counts: its `main` key if that is under a quota, otherwise the first key of `txn` that is.
+    pub fn counted_key(&self, main: &Bytes, txn: &TxnRequest) -> Option<Bytes> {
+        let quotas = self.0.load();
+        let mut found = quota_of(&quotas, main).map(|_| main.clone());
+        if found.is_none() && !quotas.is_empty() {
+            _ = txn_spans(txn, &mut |keys| {
+                found = strip_user(&keys.start).filter(|key| quota_of(&quotas, key).is_some());
+                if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+        }
+        found
+    }
+}
+
+fn quota_of<'q>(quotas: &'q [CountedQuota], key: &[u8]) -> Option<&'q CountedQuota> {
+    let before = &quotas[..quotas.partition_point(|quota| *quota.prefix <= *key)];
+    before.last().filter(|quota| key.starts_with(&quota.prefix))
 }
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::etcd::etcdserverpb::Compare;
     use prometheus::core::Collector as _;
 
     use super::*;
+
+    #[test]
+    fn a_transaction_counts_although_it_begins_outside_all_quotas() {
+        // Not by `set`, whose series the other test would see.
+        let counted = |prefix: &'static str| CountedQuota {
+            prefix: prefix.into(),
+            id: String::new(),
+            counters: [(); 4].map(|()| IntCounter::new("unregistered", "A test.").expect("a valid name")),
+        };
+        let counters = QuotaCounters(ArcSwap::from_pointee(vec![counted("/a/"), counted("/b/")]));
+        let compare = |key: &'static str| Compare { key: key.into(), ..Compare::default() };
+        let txn = TxnRequest { compare: ["/shared", "/b/1", "/a/1"].map(compare).into(), ..TxnRequest::default() };
+        let key = |main: &'static str, txn| counters.counted_key(&main.into(), txn);
+        assert_eq!([key("/a/1", &txn), key("/shared", &txn)], [Some("/a/1".into()), Some("/b/1".into())]);
+        assert_eq!(key("/shared", &TxnRequest::default()), None);
+    }
 
     #[test]
     fn a_key_counts_for_its_quota_whose_series_last_as_long_as_its_id() {
