@@ -2,7 +2,7 @@
 //!
 //! Processes with data have other threads that are just as busy during writes: raft and its log, apply, RocksDB. With one request thread
 //! per core, they would compete, and each context switch costs. On two cores, a get takes a quarter to a third less CPU with one thread
-//! than with two (`docs/decisions/0012-request-threads.md`). So one core in four, and at least one, is left to the others.
+//! than with two (`docs/decisions/threads.md`). So one core in four, and at least one, is left to the others.
 
 use braid_backup::args::backup::BackupCommand;
 

@@ -1,4 +1,4 @@
-//! Raises the cluster version after an upgrade (decision 0037).
+//! Raises the cluster version after an upgrade (docs/decisions/cluster-version.md).
 //!
 //! 1. The leader counts the time in which all processes run the new release ([`countdown`]).
 //! 2. After a day, or on `finalize`, it waits for a fresh report of every member and store, and commits `is_finalizing`. From then on

@@ -1,4 +1,4 @@
-//! Releases, the cluster's version, and the gate that new behaviour asks (decision 0037).
+//! Releases, the cluster's version, and the gate that new behaviour asks (docs/decisions/cluster-version.md).
 //!
 //! A *release* is the major and minor number of a program's version. The *cluster version* is the oldest release that may take part in a
 //! cluster. During an upgrade it stays at the previous release, so that a downgrade remains possible. Code that the previous release could

@@ -9,7 +9,7 @@
 //!
 //! A *lane* is a concurrency limit with a fair queue. A proxy has one lane for each store and [`CallClass`], so a flooded store or a slow class
 //! delays no other. A call in progress holds one of its lane's *slots*. A lane is *closed*, which means limited, only by measured
-//! [`Saturation`], never by the latency of calls (`docs/decisions/0009-admission-control.md`).
+//! [`Saturation`], never by the latency of calls (`docs/decisions/admission-control.md`).
 //!
 //! A user with a request limit also has [lanes of its own](AdmissionLane::of_user), which its calls pass first. Their limit is fixed.
 

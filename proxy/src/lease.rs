@@ -1,5 +1,5 @@
 //! etcd's Lease service. The state of a lease is in the region that holds its record, and in the memory of that region's leader
-//! (`docs/decisions/0006-leases.md`). Here, every operation becomes a request to that leader.
+//! (`docs/decisions/leases.md`). Here, every operation becomes a request to that leader.
 //!
 //! | Call | Sent to |
 //! |------|---------|

@@ -1,4 +1,4 @@
-//! The coordinator of transactions over several regions. `docs/decisions/0004-two-phase-commit.md` explains the protocol, and numbers its
+//! The coordinator of transactions over several regions. `docs/decisions/transactions.md` explains the protocol, and numbers its
 //! steps as they are numbered here.
 //!
 //! | Step | What happens | Where |

@@ -1,4 +1,4 @@
-//! Watch: combines events of many regions into one ordered stream per client. `docs/decisions/0005-watch.md` explains how it works, and
+//! Watch: combines events of many regions into one ordered stream per client. `docs/decisions/watches.md` explains how it works, and
 //! why.
 //!
 //! The service speaks etcd's protocol with clients and knows nothing about regions. The hub knows the regions and nothing about clients'

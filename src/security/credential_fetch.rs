@@ -1,4 +1,4 @@
-//! Asks the members what peer ports require: at the start of a process, and after every refused call (decision 0040).
+//! Asks the members what peer ports require: at the start of a process, and after every refused call (docs/decisions/tls-and-credential.md).
 //!
 //! A member or a store that lacks the credential names its address. If that is recorded in the cluster, the member calls back there, and
 //! answers with the credential. So a server that root has added, or that was down during `auth enable`, needs no flag.

@@ -1,4 +1,4 @@
-//! Makes a peer port refuse calls without the credential or a verified certificate, while a credential is required (decision 0040).
+//! Makes a peer port refuse calls without the credential or a verified certificate, while a credential is required (docs/decisions/tls-and-credential.md).
 //!
 //! A call is checked once, when it begins. So the messages of a stream cost nothing.
 

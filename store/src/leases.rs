@@ -1,4 +1,4 @@
-//! Leases, as a store serves them: the calls around the pipeline's rules (`docs/decisions/0006-leases.md`).
+//! Leases, as a store serves them: the calls around the pipeline's rules (`docs/decisions/leases.md`).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

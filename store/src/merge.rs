@@ -1,4 +1,4 @@
-//! Merging two regions, as stores do it (`docs/decisions/0007-merges.md`). The source's leader carries out the merge. The target's leader
+//! Merging two regions, as stores do it (`docs/decisions/regions.md`). The source's leader carries out the merge. The target's leader
 //! absorbs the source, or cancels the merge. Every store remembers for a while where the keys of an ended region are
 //! ([`crate::region::MergeRedirects`]).
 //!

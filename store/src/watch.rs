@@ -1,4 +1,4 @@
-//! The store's side of watches: sends proxies what happens in the regions that are led here (`docs/decisions/0005-watch.md`).
+//! The store's side of watches: sends proxies what happens in the regions that are led here (`docs/decisions/watches.md`).
 //!
 //! ```text
 //!  proxy ─ WatchOrder ─► FeedHandle ─► begin_follow ┬─► catch_up          past events, from disk, on threads that may block

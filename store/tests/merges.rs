@@ -1,5 +1,5 @@
 //! Two regions are merged under clients and watches, on three real stores, while any process that can die in the middle does (rule S4,
-//! `docs/decisions/0007-merges.md`).
+//! `docs/decisions/regions.md`).
 //!
 //! What must be true: nothing that was acknowledged is lost or repeated; transactions over both regions are seen completely or not at all;
 //! watches get every event once, and none at or below their frontier; and the keys are served again soon, by one region or by two.

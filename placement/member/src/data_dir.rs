@@ -186,7 +186,7 @@ impl DataDir {
     }
 
     /// Checks that the directory belongs to this process, and saves whatever the directory's identity did not include yet. Closes
-    /// the directory to releases before the previous one (decision 0037), and adds checksums to their files.
+    /// the directory to releases before the previous one (docs/decisions/cluster-version.md), and adds checksums to their files.
     pub fn claim(&mut self, claim: IdentityClaim) -> Result<&DataDirIdentity, DataDirError> {
         let identity = match &self.identity {
             Some(known) => known.admit(claim, &self.path)?,

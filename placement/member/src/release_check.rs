@@ -1,5 +1,5 @@
 //! Keeps a starting process out of a running cluster whose version does not admit its release. The process checks that itself, before it
-//! closes its data directory to older releases (decision 0037).
+//! closes its data directory to older releases (docs/decisions/cluster-version.md).
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Raises the replication factor as the cluster grows, unless an operator has set it (decision 0038).
+//! Raises the replication factor as the cluster grows, unless an operator has set it (docs/decisions/scheduling.md).
 //!
 //! 1. The factor becomes three once there are three stores, and five once there are five voting servers.
 //! 2. It rises only if the stores have space for the new replicas, and if that puts no quorum on a further machine. It does not rise to five

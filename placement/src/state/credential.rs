@@ -1,4 +1,4 @@
-//! The credential of peer ports (decision 0040). It has no entries of its own, but follows from users and the cluster version.
+//! The credential of peer ports (docs/decisions/tls-and-credential.md). It has no entries of its own, but follows from users and the cluster version.
 //!
 //! | State | Credential |
 //! |---|---|

@@ -1,5 +1,5 @@
 //! History cursors: leased keys under the prefix of the setting `history-cursors`, whose values are revisions. Automatic compaction does
-//! not pass them (docs/decisions/0042-history-cursors.md). Pure: this sums up any number of keys in constant memory.
+//! not pass them (docs/decisions/watches.md). Pure: this sums up any number of keys in constant memory.
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::quota::escape;

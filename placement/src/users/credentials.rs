@@ -1,4 +1,4 @@
-//! Tells any caller whether peer ports require a credential, and gives it to members and stores that lack it (decision 0040).
+//! Tells any caller whether peer ports require a credential, and gives it to members and stores that lack it (docs/decisions/tls-and-credential.md).
 //!
 //! Every member answers, because the group may be unable to elect a leader until the caller has the credential.
 

@@ -1,4 +1,4 @@
-//! Gets the credential of peer ports to separate proxies before it is required (decision 0040).
+//! Gets the credential of peer ports to separate proxies before it is required (docs/decisions/tls-and-credential.md).
 //!
 //! Members and stores can fetch it at any time, because members can call them back at their recorded addresses. A proxy has neither such an
 //! address nor a data directory. So it gets the credential only from responses to its heartbeats, or from its flag.

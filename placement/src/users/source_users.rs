@@ -1,4 +1,4 @@
-//! Gives a cluster that is being filled the users of its source, with one entry of the log (decision 0040).
+//! Gives a cluster that is being filled the users of its source, with one entry of the log (docs/decisions/tls-and-credential.md).
 //!
 //! Before a key is loaded, the cluster gets the source's administrators, and enables authentication. It is then guarded like any other with
 //! authentication: its peer ports require the credential, and administrators log in. The other users arrive just before the cluster opens.

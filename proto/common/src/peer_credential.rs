@@ -1,4 +1,4 @@
-//! What a process knows of the credential that peer ports require while authentication is enabled (decision 0040).
+//! What a process knows of the credential that peer ports require while authentication is enabled (docs/decisions/tls-and-credential.md).
 //!
 //! The process presents the credential in a header of every call to another one. It learns what is required from its own copy of
 //! placement's state, from responses to heartbeats, from its data directory, and by asking members after a refusal. All of these sources may

@@ -1,4 +1,4 @@
-//! What a process knows of its cluster's version, and which releases it refuses (decision 0037).
+//! What a process knows of its cluster's version, and which releases it refuses (docs/decisions/cluster-version.md).
 //!
 //! Every call between processes states the caller's release in a header. Every answer of placement states the cluster version.
 

@@ -1,4 +1,4 @@
-//! Lets a command work only with servers that are at most one release away (decision 0037).
+//! Lets a command work only with servers that are at most one release away (docs/decisions/cluster-version.md).
 //!
 //! 1. A command names its version in its user agent. A server compares it on every call of braid's own services ([`early_response`]), so a
 //!    running command also notices that its servers were upgraded. Callers without a version are served, such as `grpcurl`.

@@ -1,4 +1,4 @@
-//! Where revisions continue after a loss: a restore, a promotion, or a recovery of placement (decision 0017).
+//! Where revisions continue after a loss: a restore, a promotion, or a recovery of placement (docs/decisions/backups.md).
 //!
 //! Clients may have seen revisions that no survivor knows of, and another recovery of the same history may have come first. Neither
 //! recovery knows of the other, so both take the revision from the time of day, which advances faster than a cluster assigns revisions.

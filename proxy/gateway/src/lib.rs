@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - The mapping follows the descriptors of the proto files ([`Schema`]), and converts directly between text and protobuf.
-//!   `prost-reflect`'s own JSON differs from Go's (`docs/decisions/0030-custom-json-and-jwt.md`).
+//!   `prost-reflect`'s own JSON differs from Go's (`docs/decisions/json-and-jwt.md`).
 //! - Errors have the wording of Go's libraries, which clients know from etcd ([`MalformedJson`]).
 //! - Not included: connections, headers, streams (`braid_proxy`).
 

@@ -1,5 +1,5 @@
 //! JSON Web Tokens, signed with keys that administrators provide: `--auth-token jwt,sign-method=...`. The claims are etcd's: username,
-//! revision, exp. `docs/decisions/0030-custom-json-and-jwt.md` says why no JWT crate is used.
+//! revision, exp. `docs/decisions/json-and-jwt.md` says why no JWT crate is used.
 //!
 //! A restored copy, a standby or an etcd may have the same key, but other passwords. So a token that braid signs names its cluster in a
 //! further claim, and its signature also covers that name a second time: a server that ignores the claim finds the signature invalid.

@@ -1,5 +1,5 @@
 //! The leases of a transaction. Before the first lock, each lease is attached to every region where it may be put, so that a lock can
-//! protect it there (`docs/decisions/0006-leases.md`).
+//! protect it there (`docs/decisions/leases.md`).
 //!
 //! A missing lease is only recorded, because whether the transaction needs it is decided under the locks. If the transaction does, the
 //! lease's region is asked again while everything is locked, and only if the lease still does not exist is that an error.

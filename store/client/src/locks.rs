@@ -1,4 +1,4 @@
-//! The locks of a transaction over several regions: taking them (step 3 of `docs/decisions/0004-two-phase-commit.md`), sending the
+//! The locks of a transaction over several regions: taking them (step 3 of `docs/decisions/transactions.md`), sending the
 //! decision (step 5), and releasing them. A proxy uses this module for clients' transactions, and a store for the revocation of a lease.
 //!
 //! A *part* is what a transaction locks in one region. [`LockAcquisition`] requests the locks of the parts, and [`TxnLocks`] owns them

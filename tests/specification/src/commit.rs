@@ -1,7 +1,7 @@
 //! Transactions and reads over two regions are serializable in the order of their revisions, and every lock ends (rules M1 to M7, M10, Q2).
 //!
 //! There are two regions, 0 and 1, with one key each. A transaction reads both keys, and writes both or changes nothing. Its *coordinator*
-//! is a proxy. One region is its *primary*, which decides it, and the other is its *participant*. The steps are those of decision 0004:
+//! is a proxy. One region is its *primary*, which decides it, and the other is its *participant*. The steps are those of docs/decisions/transactions.md:
 //!
 //! ```text
 //!  coordinator                     primary                              participant
@@ -113,7 +113,7 @@ pub enum Clause {
     EndExpectation,
     /// M10: a decision that waits out of key order is aborted if another transaction waits for its lock.
     AbortOutOfOrder,
-    /// Decision 0004: a coordinator waits for a lock only while it holds none on a higher key.
+    /// docs/decisions/transactions.md: a coordinator waits for a lock only while it holds none on a higher key.
     WaitInKeyOrder,
     /// Q2: a read waits for a write in flight that may be at or below its bound.
     ReadAfterWrites,

@@ -1,4 +1,4 @@
-//! The file in which a member or a store keeps the credential of peer ports, while one is required (decision 0040).
+//! The file in which a member or a store keeps the credential of peer ports, while one is required (docs/decisions/tls-and-credential.md).
 //!
 //! Its first line is the credential, so that it can serve as a `--peer-credential-file`. The second one has the generation and the version
 //! of users from which it was taken, and the third one a checksum.

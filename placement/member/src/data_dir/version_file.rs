@@ -1,5 +1,5 @@
 //! Keeps the cluster version in a data directory's identity up to date. That closes the directory to the previous release, which the
-//! version waits for before it rises (decision 0037).
+//! version waits for before it rises (docs/decisions/cluster-version.md).
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What decides between equally good places for a replica. No replica moves for this (`docs/decisions/0027-copysets-and-scaling.md`).
+//! What decides between equally good places for a replica. No replica moves for this (`docs/decisions/scheduling.md`).
 //!
 //! 1. A region should have exactly one replica on the cover (`cover`), so that few stores can lead all regions.
 //! 2. Stores that share a region are *partners*, and a store should have few. A leading store then has few followers, and few double

@@ -132,7 +132,7 @@ kinds! {
     /// Watches on that server are stalled. Restart the region leader's store, or transfer leadership. Only a warning while the watches wait
     /// for a large delete or its events: they continue by themselves.
     WatchesDelayed = "watches_delayed",
-    /// Notice: regions are applying a [large delete](../decisions/0004-two-phase-commit.md#large-deletes) or lease revocation. Shows its
+    /// Notice: regions are applying a [large delete](../decisions/transactions.md#large-deletes) or lease revocation. Shows its
     /// revision and remaining keys, as does `braid admin region show`.
     LargeDelete = "large_delete",
     /// A server has reached a global or per-client [limit](../operations/overload.md#limits); it logs the client's address.

@@ -7,7 +7,7 @@
 //!    be the one that is cut off. The leader asks the witness to connect, until that succeeds.
 //! 3. A store is unreachable if two checks in a row fail, with a heartbeat in between. So a store that has just stopped is not.
 //!
-//! Stores that serve are never checked by the leader alone, whose own network or certificate may be at fault (decision 0022).
+//! Stores that serve are never checked by the leader alone, whose own network or certificate may be at fault (docs/decisions/gray-failures.md).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

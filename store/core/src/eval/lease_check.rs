@@ -1,6 +1,6 @@
 //! Checks that the lease named by a put exists. As in etcd, this happens for all puts that are about to run, before the first operation.
 //!
-//! Leases that are attached to the region are known to exist (`docs/decisions/0006-leases.md`). About any other lease, the region that has
+//! Leases that are attached to the region are known to exist (`docs/decisions/leases.md`). About any other lease, the region that has
 //! its record must be asked first: the evaluation waits for [`WaitFor::Lease`], and is then repeated.
 
 use braid_proto::error;

@@ -1,4 +1,4 @@
-//! A region's part in leases. `docs/decisions/0006-leases.md` describes how leases work over several regions.
+//! A region's part in leases. `docs/decisions/leases.md` describes how leases work over several regions.
 //!
 //! | Requested by | What | Effect here |
 //! |---|---|---|

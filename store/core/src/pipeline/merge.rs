@@ -1,4 +1,4 @@
-//! Two regions become one, as their pipelines see it (rule S4, `docs/decisions/0007-merges.md`).
+//! Two regions become one, as their pipelines see it (rule S4, `docs/decisions/regions.md`).
 //!
 //! ```text
 //!   source   serves ──freeze──► frozen ──┬─ thaw ──► serves, as at the start of a term

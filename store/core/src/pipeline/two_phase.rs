@@ -1,4 +1,4 @@
-//! A region's part in transactions over several regions (rules M2 to M8). `docs/decisions/0004-two-phase-commit.md` describes the whole
+//! A region's part in transactions over several regions (rules M2 to M8). `docs/decisions/transactions.md` describes the whole
 //! protocol, with its steps and crash points.
 //!
 //! | Requested by | What | Effect here |

@@ -1,4 +1,4 @@
-//! Whether leaders gather, and on which stores (`docs/decisions/0026-load-splitting-and-balancing.md`).
+//! Whether leaders gather, and on which stores (`docs/decisions/scheduling.md`).
 //!
 //! Each store that leads has commit groups of its own, and each commit group costs its followers a frame and a sync. So fewer leading
 //! stores serve the same load with less CPU, until one of them runs out of a resource.

@@ -1,5 +1,5 @@
 //! Splits by load, of regions that are too busy to be placed in one piece. Each further region makes batches smaller, so there must be a
-//! store near its limit, or a load that is worth two regions (`docs/decisions/0008-region-size.md`).
+//! store near its limit, or a load that is worth two regions (`docs/decisions/regions.md`).
 
 use super::cost::LoadCostModel;
 use super::{STORES_MAX, measuring, owned_on, owns, utilisation};

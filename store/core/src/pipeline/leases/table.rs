@@ -1,5 +1,5 @@
 //! The leases whose records belong to a region, as its leader knows them: their replicated records, and when they end, which only the
-//! leader knows (`docs/decisions/0006-leases.md`).
+//! leader knows (`docs/decisions/leases.md`).
 //!
 //! The table contains the records as they will be when every item in flight is applied. If items are cancelled, the records are restored
 //! from the list of changes in flight. Everything else about a lease exists only once. So a lease that is being removed stays in the table
