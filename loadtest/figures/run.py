@@ -57,12 +57,20 @@ def steps(gigabytes: int, is_quick: bool) -> list[Step]:
     # Leaders gather only after a minute of load.
     stores = "--braid-stores 6 --settle-seconds 60"
     few_regions = f"{short} --braid-regions 6 --settle-seconds 1"
-    scaling, short_scaling = "--rounds 3 --seconds 6 --workloads get,put", "--rounds 1 --seconds 0.5"
+    short_scaling = "--stores 3,4 --rounds 1 --seconds 0.5"
     short_phases = "--keys 10000 --phases updates:1s,gets:1s"
     small = "--size 10MB --regions 6 --steady-seconds 2"
     lifecycle = "--size 2GB --incompressible --no-control --phases steady,join,lost,restart,backup,drain,verify"
     return [
         Step("servers-writes", 5.5, "compare", writes, short),
+        # As many regions as a store with half a terabyte has.
+        Step(
+            "servers-regions",
+            7,
+            "compare",
+            "--braid-regions 1000 --seconds 20 --rows get:256,put:256,create:256",
+            f"{short} --braid-regions 20",
+        ),
         Step("servers-reads", 5.5, "compare", f"--seconds 3 --rows {reads}", f"{short} --keys 10000"),
         Step("stores-writes", 7, "compare", f"{stores} {writes}", few_regions),
         Step("stores-reads", 4, "compare", f"{stores} --seconds 3 --rows get:256,put:1,create:1", few_regions),
@@ -83,10 +91,7 @@ def steps(gigabytes: int, is_quick: bool) -> list[Step]:
             "--phases updates:30s,gets:15s",
             short_phases,
         ),
-        Step("scaling", 9, "run growth", f"--stores 3,24 {scaling},create,saturated-watch", f"--stores 3,4 {short_scaling}"),
-        # Both sizes at the same dilation, twice. The step above has measured the larger cluster at the first one.
-        Step("scaling-same", 1.5, "run growth", f"--stores 3 --dilation 240 {scaling}", f"--dilation 40 {short_scaling}"),
-        Step("scaling-slower", 5, "run growth", f"--stores 3,24 --dilation 360 {scaling}", f"--stores 3,4 --dilation 60 {short_scaling}"),
+        Step("scaling", 4.5, "run growth", "--stores 3,24 --rounds 3 --seconds 6 --workloads get,put", short_scaling),
         Step("restarts", 2, "run restarts", "", "--seconds 1"),
         Step(
             "overload",

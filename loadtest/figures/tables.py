@@ -52,18 +52,29 @@ def paragraph(text: str) -> str:
     return textwrap.fill(text, 140, break_on_hyphens=False)
 
 
-def comparison(reports: list[Json]) -> str:
+def times_as_fast(row: Json) -> str:
+    """For a row of `loadtest compare`: below 1 if etcd is faster."""
+    return number(row["ratio"]["median"]) + {"throughput": "", "latency": ", by p50", "tail": ", by p99"}[row["yardstick"]]
+
+
+def regions_of(step: Json) -> str | None:
+    """The number of regions in a step of `loadtest compare`, unless it is the default."""
+    flag = re.search(r"--braid-regions (\d+)", step["command"])
+    return f"{int(flag[1]):,} regions" if flag else None
+
+
+def comparison(steps: list[Json]) -> str:
     lines = []
-    for row in (row for report in reports for row in report["rows"]):
-        by = {"throughput": "", "latency": ", by p50", "tail": ", by p99"}[row["yardstick"]]
+    for step, row in ((step, row) for step in steps for row in step["report"]["rows"]):
+        title = ", ".join(filter(None, [f"`{row['row']}`", regions_of(step)]))
         for side, system in enumerate(["braid", "etcd"]):
             runs = [pair[side] for pair in row["rounds"]]
             lines.append(
                 [
-                    "" if side else f"`{row['row']}`",
+                    "" if side else title,
                     system,
                     spread(run["operations_per_second"] for run in runs),
-                    "" if side else number(row["ratio"]["median"]) + by,
+                    "" if side else times_as_fast(row),
                     number(statistics.median(run["latency"]["p50_us"] for run in runs) / 1e3),
                     spread((run["latency"]["p99_us"] for run in runs), 1e3),
                     spread(run["server_cpu_us_per_operation"] for run in runs),
@@ -74,8 +85,8 @@ def comparison(reports: list[Json]) -> str:
     return table(titles, lines, 2)
 
 
-def above_memory(reports: list[Json]) -> str:
-    _load, updates, gets = reports[0]["phases"]
+def above_memory(steps: list[Json]) -> str:
+    _load, updates, gets = steps[0]["report"]["phases"]
     lines = [
         [
             name,
@@ -91,74 +102,30 @@ def above_memory(reports: list[Json]) -> str:
     return table(["", "Per second", "p99, ms", "Longest, ms", "CPU, µs", "Read from disk, KB each", "Write amplification"], lines)
 
 
-class ScalingRuns:
-    """The rounds of several runs of `run growth`, for the smallest and the largest cluster. Invalid rounds count in no figure."""
+def scaling(steps: list[Json]) -> str:
+    """Compares the smallest and the largest cluster of `run growth`. Invalid rounds count in no figure."""
+    rounds = steps[0]["report"]
+    sizes = [pick(row["stores"] for row in rounds) for pick in (min, max)]
 
-    def __init__(self, reports: list[Json]) -> None:
-        self.rows = [row for report in reports for row in report]
-        self.few, self.many = (pick(row["stores"] for row in self.rows) for pick in (min, max))
-
-    def dilations(self, stores: int) -> set[int]:
-        return {row["model"]["dilation"] for row in self.rows if row["stores"] == stores}
-
-    def lowest_dilation(self, stores: int) -> int:
-        return min(self.dilations(stores))
-
-    def values(self, stores: int, dilation: int, name: str) -> list[float]:
-        rows = (row for row in self.rows if (row["stores"], row["model"]["dilation"]) == (stores, dilation))
-        valid = (row for row in rows if not row["model"]["invalid"])
+    def values(stores: int, name: str) -> list[float]:
+        valid = (row for row in rounds if row["stores"] == stores and not row["model"]["invalid"])
         return [figure["value"] for row in valid for figure in row["figures"] if figure["name"] == name]
 
-    def comparisons(self, name: str) -> dict[tuple[int, int], tuple[list[float], list[float]]]:
-        """A figure's rounds on both clusters, by their dilations: first the lowest of each, then each that both have."""
-        same = sorted(self.dilations(self.few) & self.dilations(self.many))
-        pairs = [(self.lowest_dilation(self.few), self.lowest_dilation(self.many)), *zip(same, same)]
-        rounds = {pair: (self.values(self.few, pair[0], name), self.values(self.many, pair[1], name)) for pair in pairs}
-        return {pair: sides for pair, sides in rounds.items() if all(sides)}
+    def line(title: str, name: str, unit: float = 1) -> list[str]:
+        few, many = (values(stores, name) for stores in sizes)
+        times = statistics.median(many) / statistics.median(few) if few and many else None
+        return [title, spread(few, unit), spread(many, unit), number(times)]
 
-    def ratios(self, operation: str) -> list[float]:
-        ratios = (times(*sides) for sides in self.comparisons(f"{operation}s per second").values())
-        return [ratio for ratio in ratios if ratio is not None]
-
-
-def times(few: list[float], many: list[float]) -> float | None:
-    base = statistics.median(few)
-    return statistics.median(many) / base if base else None
-
-
-def scaling(reports: list[Json]) -> str:
-    runs = ScalingRuns(reports)
-
-    def lines(title: str, name: str, unit: float = 1) -> list[list[str]]:
-        return [
-            [title, " and ".join(map(str, dict.fromkeys(dilations))), spread(few, unit), spread(many, unit), number(times(few, many))]
-            for dilations, (few, many) in runs.comparisons(name).items()
-        ]
-
-    def ratio_range(operation: str) -> str:
-        ratios = runs.ratios(operation)
-        return " to ".join(dict.fromkeys(number(pick(ratios, default=None)) for pick in (min, max)))
-
-    operations = ["put", "get", "create"]
-    body = [line for name in operations for line in lines(f"{name.capitalize()}s per second, thousands", f"{name}s per second", 1e3)]
-    body += lines("Events per second of one watch, thousands", "events per second of one watch, under saturating watched puts", 1e3)
-    body += lines("Puts per second under that watch, thousands", "saturating watched puts per second", 1e3)
+    operations = ["put", "get"]
+    lines = [line(f"{name.capitalize()}s per second, thousands", f"{name}s per second", 1e3) for name in operations]
     for name in operations:
-        for role in ["stores", "proxies"]:
-            body += lines(f"CPU of {role} for a {name}, µs", f"µs of {role}' CPU for a {name}")[:1]
-    invalid = sum(bool(row["model"]["invalid"]) for row in runs.rows)
-    left_out = f" The table leaves out {invalid} of {len(runs.rows)} rounds, which were [invalid](loadtest.md#run-growth)." if invalid else ""
-    summary = paragraph(
-        f"Depending on the dilation, {runs.many} stores serve {ratio_range('put')} times the puts and {ratio_range('get')} times the gets "
-        f"of {runs.few}.{left_out}"
-    )
-    titles = ["Stores + proxies", "Dilation", *(f"{size} + {2 * size // 3}" for size in (runs.few, runs.many)), "Times"]
-    return f"{table(titles, body)}\n\n{summary}"
+        lines += [line(f"CPU of {role} for a {name}, µs", f"µs of {role}' CPU for a {name}") for role in ["stores", "proxies"]]
+    return table(["Stores + proxies", *(f"{size} + {2 * size // 3}" for size in sizes), "Times"], lines)
 
 
-def restarts(reports: list[str]) -> str:
+def restarts(steps: list[Json]) -> str:
     """`run restarts` prints a table with the lines of braid, and then those of etcd."""
-    titles, _rule, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in reports[0].splitlines())
+    titles, _rule, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in steps[0]["report"].splitlines())
     lines = [
         [braid[0], *(f"{ours} / {theirs}" for ours, theirs in zip(braid[3:], etcd[3:]))]
         for braid, etcd in zip(rows, rows[len(rows) // 2 :])
@@ -166,8 +133,8 @@ def restarts(reports: list[str]) -> str:
     return table(["braid / etcd", *titles[3:]], lines)
 
 
-def overload(reports: list[Json]) -> str:
-    braid, etcd = reports[0]["sides"]
+def overload(steps: list[Json]) -> str:
+    braid, etcd = steps[0]["report"]["sides"]
 
     def line(title: str, cell: Callable[[list[Json]], str]) -> list[str]:
         return [title, *(f"{cell(ours)} / {cell(theirs)}" for (_, ours), (_, theirs) in zip(braid["cells"], etcd["cells"]))]
@@ -194,7 +161,8 @@ def overload(reports: list[Json]) -> str:
     return table(["Offered load; deadline (braid / etcd)", *loads], lines) + f"\n\n{below}"
 
 
-def phases(reports: list[Json]) -> str:
+def phases(steps: list[Json]) -> str:
+    reports = [step["report"] for step in steps]
     lines = []
     for rounds in zip(*(report["rows"] for report in reports)):
         times = [spread(row[name] for row in rounds) for name in ["seconds", "p50_ms", "p99_ms", "max_ms"]]
@@ -208,8 +176,8 @@ def phases(reports: list[Json]) -> str:
     return table(["Phase", "Seconds", "p50, ms", "p99, ms", "Longest, ms", "Moved, GiB", "Written to disk, GiB"], lines) + f"\n\n{checked}"
 
 
-def three_replicas(reports: list[Json]) -> str:
-    report, standby = reports[0], reports[0]["standby"]
+def three_replicas(steps: list[Json]) -> str:
+    report, standby = steps[0]["report"], steps[0]["report"]["standby"]
     rows = {row["phase"]: row for row in report["rows"]}
     first_load = rows["standby"]["start_seconds"] - rows["join"]["start_seconds"] - rows["join"]["cost_seconds"]
     peaks = (row["footprint"]["peak_memory_bytes"] for row in rows.values() if row["footprint"])
@@ -229,18 +197,18 @@ def three_replicas(reports: list[Json]) -> str:
         ["From the source's loss until the standby serves clients, s", number(standby["failover_seconds"])],
         ["Keys verified on the promoted standby", f"{standby['keys_checked']:,}"],
     ]
-    return f"{phases(reports)}\n\n{table(['Figure', 'Value'], lines)}"
+    return f"{phases(steps)}\n\n{table(['Figure', 'Value'], lines)}"
 
 
-# By the name in its marker: how a block is rendered, and a pattern for the names of its steps.
+# By the name in its marker: how a block is rendered from its steps, and a pattern for their names.
 TABLES: dict[str, tuple[Callable[[list[Json]], str], str]] = {
     "three-replicas": (three_replicas, "three-replicas"),
-    "servers-writes": (comparison, "servers-writes"),
+    "servers-writes": (comparison, "servers-(writes|regions)"),
     "servers-reads": (comparison, "servers-reads"),
     "stores": (comparison, "stores-.*"),
     "above-memory": (above_memory, "above-memory"),
     "hot-directory": (comparison, "hot-directory"),
-    "scaling": (scaling, "scaling.*"),
+    "scaling": (scaling, "scaling"),
     "lifecycle": (phases, "lifecycle-.*"),
     "restarts": (restarts, "restarts"),
     "overload": (overload, "overload"),
@@ -256,10 +224,6 @@ def steps_of(finished: dict[str, Json], pattern: str) -> list[Json]:
     return [step for name, step in finished.items() if re.fullmatch(pattern, name)]
 
 
-def reports_of(finished: dict[str, Json], pattern: str) -> list[Json]:
-    return [step["report"] for step in steps_of(finished, pattern)]
-
-
 def blocks(setup: Json, finished: dict[str, Json]) -> dict[str, str]:
     """The blocks of the finished steps, each with its commands. `finished` has a command and a report for each step's name."""
     rendered = {
@@ -271,7 +235,7 @@ def blocks(setup: Json, finished: dict[str, Json]) -> dict[str, str]:
     for name, (render, pattern) in TABLES.items():
         if steps := steps_of(finished, pattern):
             commands = "\n".join(wrap_command(command) for command in dict.fromkeys(step["command"] for step in steps))
-            rendered[name] = f"```sh\n{commands}\n```\n\n{render(reports_of(finished, pattern))}"
+            rendered[name] = f"```sh\n{commands}\n```\n\n{render(steps)}"
     return rendered
 
 

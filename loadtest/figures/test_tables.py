@@ -4,7 +4,7 @@ import unittest
 
 import tables
 from run import DOCS, PAGE, check_markers, steps
-from summaries import SUMMARIES
+from summaries import COMPARISONS, SUMMARIES
 
 SETUP = {"braid": "braid 1.0.0+1a2b3c4d5", "etcd": "etcd 3.7.1", "build": "make release", "machine": "2 cores"}
 
@@ -25,39 +25,40 @@ def lifecycle(p99):
 
 
 def growth(*runs):
-    """Each run has its stores, its dilation, and its puts and gets per second."""
+    """Each run has its stores, and its puts and gets per second."""
 
-    def row(stores, dilation, puts, gets):
+    def row(stores, puts, gets):
         figures = {"puts per second": puts, "gets per second": gets}
-        figures |= {f"µs of {role}' CPU for a {name}": 73 for role in ["stores", "proxies"] for name in ["put", "get", "create"]}
-        model = {"dilation": dilation, "invalid": None}
-        return {"stores": stores, "model": model, "figures": [{"name": name, "value": value} for name, value in figures.items()]}
+        figures |= {f"µs of {role}' CPU for a {name}": 73 for role in ["stores", "proxies"] for name in ["put", "get"]}
+        named = [{"name": name, "value": value} for name, value in figures.items()]
+        return {"stores": stores, "model": {"invalid": None}, "figures": named}
 
     return {"command": "loadtest run growth", "report": [row(*run) for run in runs]}
 
 
-SCALING = {
-    "scaling": growth((3, 30, 150e3, 400e3), (24, 240, 900e3, 2e6)),
-    "scaling-same": growth((3, 240, 125e3, 100e3)),
-    "scaling-slower": growth((3, 360, 120e3, 100e3), (24, 360, 660e3, 1e6)),
-}
+def compared(ratios, flags=""):
+    """A step of `loadtest compare`, in which etcd serves 2,000 operations per second in each row."""
+
+    def row(name, ratio):
+        sides = [measured(2_000 * ratio), measured(2_000)]
+        return {"row": name, "yardstick": "throughput", "ratio": {"median": ratio}, "medians": sides, "rounds": [sides]}
+
+    return {"command": f"loadtest compare {flags}", "report": {"rows": [row(*pair) for pair in ratios.items()]}}
 
 
 def all_steps():
-    def compared(*rows):
-        sides = [{"operations_per_second": rate, "p50_us": 3_000, "p99_us": 36_000} for rate in (24_300, 7_510)]
-        return {"report": {"rows": [{"row": row, "medians": sides} for row in rows]}}
-
-    phase = {"seconds": 10, "puts": {"count": 50_000}, "gets": {"count": 90_000}, "heap_bytes": 200 << 20, "read_bytes_each": 8_000}
-    join = {"phase": "join", "seconds": 64, "footprint": {"peak_memory_bytes": {"store-1": 807 << 20, "proxy-1": 900 << 20}}}
-    return SCALING | {
-        "servers-writes": compared("put:256"),
-        "stores-writes": compared("put:256"),
-        "stores-reads": compared("put:1", "create:1"),
-        "hot-directory": compared("hot-directory:32"),
+    phase = {"seconds": 10, "puts": {"count": 50_000}, "gets": {"count": 90_000}, "heap_bytes": 200 << 20}
+    phase |= {"read_bytes_each": 8_000, "written_per_byte": 30}
+    join = {"phase": "join", "footprint": {"peak_memory_bytes": {"store-1": 807 << 20, "proxy-1": 900 << 20}}}
+    return {
+        "servers-writes": compared({"put:256": 3, "create:256": 3}),
+        "servers-regions": compared({"get:256": 1.5, "put:256": 1.2, "create:256": 0.6}, "--braid-regions 1000"),
+        "servers-reads": compared({"get:256": 3, "watch-keys:10000": 0.9}),
+        "stores-writes": compared({"put:256": 2, "create:256": 1.4}),
+        "stores-reads": compared({"get:256": 2, "put:1": 1, "create:1": 0.75}),
+        "hot-directory": compared({"hot-directory:32": 0.8}),
         "many-keys": {"command": "loadtest run overwrite --memory-mib 512", "report": {"keys": 25_000_000, "phases": [phase] * 3}},
-        "lifecycle-1": {"report": {"rows": [{"phase": name, "p99_ms": p99} for name, p99 in [("load", None), ("steady", 6), ("join", 47)]]}},
-        "three-replicas": {"report": {"keys": 5e6, "value_bytes": 3_000, "rows": [join], "standby": {"lag_max_seconds": 7.4}}},
+        "three-replicas": {"report": {"rows": [join]}},
     }
 
 
@@ -70,7 +71,7 @@ class TablesTest(unittest.TestCase):
         rounds = [[measured(rate), measured(2_000)] for rate in (1_200, 800, 1_000)]
         row = {"row": "create:256", "yardstick": "throughput", "ratio": {"median": 0.5}, "rounds": rounds}
         self.assertEqual(
-            tables.comparison([{"rows": [row]}]).splitlines()[1:],
+            tables.comparison([{"command": "loadtest compare", "report": {"rows": [row]}}]).splitlines()[1:],
             [
                 "|---|---|--:|--:|--:|--:|--:|--:|",
                 "| `create:256` | braid | 1,000 (800 to 1,200) | 0.50 | 2.5 | 84 | 186 | 71 |",
@@ -88,38 +89,51 @@ class TablesTest(unittest.TestCase):
         self.assertIn("| Three stores join three | 25 | 6.0 | 90 (41 to 225) | | 3.0 | 0 |", blocks["lifecycle"])
         self.assertIn("3 of 3,000 requests and 0 operators failed", blocks["lifecycle"])
 
-    def test_scaling_compares_each_size_at_its_own_dilation_and_both_at_the_same(self):
-        block = tables.blocks(SETUP, SCALING)["scaling"]
-        self.assertEqual(
-            [line.removeprefix("| Puts per second, thousands ") for line in block.splitlines() if line.startswith("| Puts")],
-            ["| 30 and 240 | 150 | 900 | 6.0 |", "| 240 | 125 | 900 | 7.2 |", "| 360 | 120 | 660 | 5.5 |"],
-        )
-        self.assertIn("24 stores serve 5.5 to 7.2 times the puts and 5.0 to 20 times the gets of 3.", block)
-        for name, step in SCALING.items():
-            self.assertIn("scaling", tables.blocks(SETUP, {name: step}), "one step is enough for a preview")
+    def test_rows_with_many_regions_join_the_table_of_three_servers(self):
+        block = tables.blocks(SETUP, {name: all_steps()[name] for name in ["servers-writes", "servers-regions"]})["servers-writes"]
+        self.assertIn("| `create:256` | braid | 6,000 | 3.0 |", block)
+        self.assertIn("| `create:256`, 1,000 regions | braid | 1,200 | 0.60 |", block)
 
     def test_invalid_rounds_count_in_no_figure(self):
-        scaling = growth((3, 30, 150e3, 400e3), (24, 240, 900e3, 2e6), (24, 240, 9e6, 9e6))
+        scaling = growth((3, 150e3, 400e3), (24, 900e3, 2e6), (24, 9e6, 9e6))
         scaling["report"][2]["model"]["invalid"] = "the machine was saturated"
-        block = " ".join(tables.blocks(SETUP, {"scaling": scaling})["scaling"].split())
-        self.assertIn("serve 6.0 times the puts and 5.0 times the gets of 3. The table leaves out 1 of 3 rounds", block)
+        self.assertIn("| Puts per second, thousands | 150 | 900 | 6.0 |", tables.scaling([scaling]))
         scaling["report"][0]["model"]["invalid"] = "the machine was saturated"
-        with self.assertRaisesRegex(tables.FigureError, "no valid round"):
-            SUMMARIES["docs/operations/sizing.md"]["throughput"](SETUP, all_steps() | {"scaling": scaling})
+        self.assertIn("| Puts per second, thousands | | 900 | |", tables.scaling([scaling]))
 
-    def test_other_pages_claim_only_what_every_comparison_supports(self):
+    def test_the_readme_has_its_chosen_rows_and_every_row_in_which_etcd_is_faster(self):
+        intro, table = SUMMARIES["README.md"]["performance"](SETUP, all_steps()).split("\n\n")
+        self.assertIn("braid 1.0.0 at commit 1a2b3c4d5", intro)
+        self.assertEqual(
+            table.splitlines()[2:],
+            [
+                "| Six stores, 48 regions | Puts, 256 clients | 4,000 | 2,000 | 2.0 |",
+                "| Six stores, 48 regions | Creates of three keys, 256 clients | 2,800 | 2,000 | 1.4 |",
+                "| Six stores, 48 regions | Gets, 256 clients | 4,000 | 2,000 | 2.0 |",
+                "| Six stores, 48 regions | Creates of three keys, one client | 1,500 | 2,000 | 0.75 |",
+                "| Six stores, 48 regions | Operations in one directory, 32 clients | 1,600 | 2,000 | 0.80 |",
+                "| Three servers, one region | Puts, 256 clients | 6,000 | 2,000 | 3.0 |",
+                "| Three servers, one region | `watch-keys:10000` | 1,800 | 2,000 | 0.90 |",
+                "| Three servers, 1,000 regions | Gets, 256 clients | 3,000 | 2,000 | 1.5 |",
+                "| Three servers, 1,000 regions | Puts, 256 clients | 2,400 | 2,000 | 1.2 |",
+                "| Three servers, 1,000 regions | Creates of three keys, 256 clients | 1,200 | 2,000 | 0.60 |",
+            ],
+        )
+
+    def test_the_readme_considers_every_comparison(self):
+        self.assertEqual(set(COMPARISONS), {step.name for step in steps(15, is_quick=False) if step.command == "compare"})
+
+    def test_sizing_has_the_measured_figures(self):
         finished = all_steps()
         self.assertLessEqual(set(finished), {step.name for step in steps(15, is_quick=False)})
-        text = {name: " ".join(render(SETUP, finished).split()) for page in SUMMARIES.values() for name, render in page.items()}
-        self.assertIn("at least 5.5 times the puts and 5.0 times the gets", text["performance"])
-        self.assertIn("from 6.0 ms to as much as 47", text["performance"])
-        self.assertIn("| Puts | 110,000 | 110,000 | 110,000 | 110,000 |", text["throughput"])
+        text = {name: " ".join(render(SETUP, finished).split()) for name, render in SUMMARIES["docs/operations/sizing.md"].items()}
+        self.assertIn("at most 6,000 puts per second on one store", text["throughput"])
         self.assertIn("at most 807 MiB resident. One server with 512 MiB", text["memory"])
         self.assertIn("25,000,000 small keys with a heap of at most 200 MiB. It served 5,000 updates or 9,000 gets", text["memory"])
 
     def test_restarts_pair_the_systems(self):
         printed = "| Event | System | Requests | Failed |\n|---|---|--:|--:|\n| Kill | braid | 600 | 1 |\n| Kill | etcd | 600 | 144 |\n"
-        self.assertEqual(tables.restarts([printed]), "| braid / etcd | Failed |\n|---|--:|\n| Kill | 1 / 144 |")
+        self.assertEqual(tables.restarts([{"report": printed}]), "| braid / etcd | Failed |\n|---|--:|\n| Kill | 1 / 144 |")
 
     def test_only_the_text_between_markers_is_replaced(self):
         page = "Before\n<!-- figures: a -->\n\n{}\n\n<!-- end of figures: a -->\nAfter\n"
