@@ -22,6 +22,7 @@ import textwrap
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,12 +36,23 @@ HOLD_TTL = "36500d"
 SETTINGS = {"split-keys": "1234567", "operators-max": "17", "leader-tolerance": "0.25"}
 LAST_VALUE = "the last value"
 SEPARATE_CLUSTERS = ["separate", "held", "rising"]
+# The backups of the recovered cluster, which have an ended lease.
+RECOVERED_BACKUPS = "recovered-backups"
 
 Check = dict[str, Any]
 
 
 def version_numbers(version: str) -> list[int]:
     return [int(number) for number in version.split(".")]
+
+
+def is_at_least(program: Program, *numbers: int) -> bool:
+    return version_numbers(program.version) >= list(numbers)
+
+
+def destination(program: Program, name: str) -> str:
+    """A directory for backups. From 0.8.0 on, a cluster stores its absolute path, which must be the same wherever the fixture is opened."""
+    return f"/proc/self/cwd/{name}" if is_at_least(program, 0, 8) else name
 
 
 def pick(item: dict[str, Any], *fields: str) -> dict[str, Any]:
@@ -60,6 +72,15 @@ def admin_check(cluster: Cluster, included: dict[str, Any], *args: str) -> Check
 
 def closed_check(cluster: Cluster) -> Check:
     return {"run": ["etcdctl", *cluster.user, "--command-timeout=1s", "get", "a"], "fails": "restore"}
+
+
+def grant_lease(cluster: Cluster) -> str:
+    return f"{cluster.etcdctl('lease', 'grant', str(LEASE_TTL_SECONDS))['ID']:x}"
+
+
+def renewal_check(cluster: Cluster, lease: str, *, has_ended: bool) -> Check:
+    expected = {"fails": "requested lease not found"} if has_ended else {"prints": "keepalived"}
+    return {"run": ["etcdctl", *cluster.user, "lease", "keep-alive", "--once", lease], **expected}
 
 
 def write_keys(cluster: Cluster, label: str, lease: str) -> int:
@@ -102,7 +123,7 @@ def watch_check(cluster: Cluster, revision: int) -> Check:
     return {"run": command, "streams": lines}
 
 
-def configure(cluster: Cluster) -> list[Check]:
+def configure(cluster: Cluster, *, is_upgrading: bool = False) -> list[Check]:
     """Changes what administrators can, and returns the checks of that."""
     program = cluster.program
     ids = {store["name"]: str(store["id"]) for store in cluster.admin("store", "list")["stores"]}
@@ -130,7 +151,8 @@ def configure(cluster: Cluster) -> list[Check]:
         cluster.change("quota", "set", "/blocked\\xff/", "--bytes=0")
         quotas = [{"prefix": "/shop/", "limit_bytes": 8 << 30, "state": "ok"}, {"prefix": "/blocked\\xff/", "limit_bytes": 0, "state": "blocked"}]
         checks.append(admin_check(cluster, {"quotas": quotas}, "quota", "list"))
-    if program.has("admin limit"):
+    # Limits and names need the cluster version 0.8.
+    if program.has("admin limit") and (not is_upgrading or is_at_least(program, 0, 9)):
         cluster.change("quota", "set", "/shop/", "--name=shop")
         cluster.change("limit", "set", "shop-1", "--requests=4")
         checks.append(admin_check(cluster, {"quotas": [{"prefix": "/shop/", "name": "shop"}]}, "quota", "list"))
@@ -147,7 +169,7 @@ def record_primary(program: Program, directory: Path) -> tuple[dict[str, Any], l
         eventually("the first write", lambda: cluster.etcdctl("put", "first", "1"))
         if has_users:
             add_users(cluster)
-        lease = f"{cluster.etcdctl('lease', 'grant', str(LEASE_TTL_SECONDS))['ID']:x}"
+        lease = grant_lease(cluster)
         write_keys(cluster, "one", lease)
         # A restart moves the first writes from RocksDB's log into table files.
         for server in cluster.peer_urls:
@@ -159,7 +181,7 @@ def record_primary(program: Program, directory: Path) -> tuple[dict[str, Any], l
         create = ["braid", "backup", "create", *cluster.user, *([f"--next-within={HOLD_TTL}"] if has_holds else [])]
         lease_check = etcdctl_check(cluster, ("granted-ttl",), "lease", "timetolive", lease)
         if program.has("backup"):
-            cluster.run(*create, "backups")
+            cluster.run(*create, destination(program, "backups"))
             restored = [etcdctl_check(cluster, ("kvs", "count"), *ALL_KEYS), lease_check, *user_checks(cluster)]
         compacted = write_keys(cluster, "three", lease)
         cluster.run("etcdctl", *cluster.user, "compaction", str(compacted))
@@ -174,10 +196,13 @@ def record_primary(program: Program, directory: Path) -> tuple[dict[str, Any], l
             lease_check,
             *(user_checks(cluster) if has_users else []),
         ]
+        if is_at_least(program, 0, 8):
+            checks.append(renewal_check(cluster, lease, has_ended=False))
+            restored.append(renewal_check(cluster, lease, has_ended=True))
         if has_holds:
             eventually("the hold", lambda: cluster.finding("history_held"))
             checks.append(admin_check(cluster, {"notices": [{"kind": "history_held"}]}, "health"))
-            finally_run.append({"run": [*create, "backups"], "prints": "changes since the last backup"})
+            finally_run.append({"run": [*create, destination(program, "backups")], "prints": "changes since the last backup"})
         finally_run += [
             {"run": ["etcdctl", *cluster.user, "lease", "revoke", lease], "prints": "revoked"},
             *(
@@ -233,6 +258,57 @@ def record_unfinished_restore(program: Program, directory: Path, restored: list[
     return {"members": cluster.peer_urls, "checks": checks, "finally": [{"run": ["braid", "restore", "backups"], "says": "restored"}, *restored]}
 
 
+def record_restored(program: Program, directory: Path, restored: list[Check]) -> dict[str, Any]:
+    """One server that is killed after a restore, which has replaced its users and created its lease as ended."""
+    with Cluster(program, directory, "restored", 1) as cluster:
+        cluster.start_all()
+        eventually("the first read", lambda: cluster.etcdctl("get", "a"))
+        cluster.run("braid", "restore", "backups")
+    return {"members": cluster.peer_urls, "checks": restored, "finally": []}
+
+
+def record_empty(program: Program, directory: Path, restored: list[Check]) -> dict[str, Any]:
+    """One server into which a later release restores the backups of the recovered cluster."""
+    with Cluster(program, directory, "empty", 1) as cluster:
+        cluster.start_all()
+        eventually("the first read", lambda: cluster.etcdctl("get", "a"))
+        cluster.stop("n1")
+    restore = {"run": ["braid", "restore", RECOVERED_BACKUPS, "--keep-leases"], "says": "restored"}
+    return {"members": cluster.peer_urls, "checks": [], "finally": [restore, *restored]}
+
+
+def record_scattered(program: Program, directory: Path) -> dict[str, Any]:
+    """Three servers with a lease in many regions, and a failed backup. The server n3 lacks the log entries with the lease's last ranges."""
+    with Cluster(program, directory, "scattered", 3, f"--initial-split-keys={','.join('bcdefghijklmno')}") as cluster:
+        cluster.start_all()
+        eventually("the first write", lambda: cluster.etcdctl("put", "first", "1"))
+        lease = grant_lease(cluster)
+        # Every second region, because adjacent ranges are joined. Beyond four ranges, a log entry has only the new one.
+        for key in "bdfhj":
+            cluster.etcdctl("put", f"{key}/leased", "1", "--lease", lease)
+        eventually("the writes on n3", lambda: cluster.admin("region", "check")["same"])
+        cluster.stop("n3")
+        del cluster.client_urls["n3"]
+        for key in "ln":
+            eventually("a write without n3", partial(cluster.etcdctl, "put", f"{key}/leased", "2", "--lease", lease))
+        (directory / "file").touch()
+        failed = cluster.attempt("braid", "backup", "create", f"--next-within={HOLD_TTL}", destination(program, "file/backups"))
+        require(failed.returncode != 0, "a backup below a regular file has succeeded")
+        eventually("the notice of the failure", lambda: "Not a directory" in cluster.finding("backup_failed"))
+        checks = [
+            etcdctl_check(cluster, ("kvs", "count"), *ALL_KEYS),
+            admin_check(cluster, {"same": True}, "region", "check"),
+            renewal_check(cluster, lease, has_ended=False),
+            admin_check(cluster, {"notices": [{"kind": "backup_failed"}]}, "health"),
+            {"run": ["braid", "admin", "health"], "says": "Not a directory"},
+        ]
+    finally_run = [
+        {"run": ["etcdctl", "lease", "revoke", lease], "prints": "revoked"},
+        {"run": ["etcdctl", "--write-out=json", *ALL_KEYS], "equals": {"count": 1}},
+    ]
+    return {"members": cluster.peer_urls, "checks": checks, "finally": finally_run}
+
+
 def record_grown(program: Program, directory: Path) -> dict[str, Any]:
     """One server that has had two more stores. The default replication factor stays at three."""
     with Cluster(program, directory, "grown", 1) as cluster:
@@ -252,11 +328,16 @@ def record_grown(program: Program, directory: Path) -> dict[str, Any]:
     return {"members": cluster.peer_urls, "checks": [admin_check(cluster, {"settings": settings}, "scheduler", "settings")], "finally": []}
 
 
-def record_recovered(program: Program, directory: Path) -> dict[str, Any]:
-    """The survivor of three servers, with the state that is rare or would be in the way of the primary's checks."""
+def record_recovered(program: Program, directory: Path) -> tuple[dict[str, Any], list[Check]]:
+    """The survivor of three servers, with the state that is rare or would be in the way of the primary's checks.
+
+    Also returns the checks of its leases, which hold too after a restore of its backups with --keep-leases.
+    """
     with Cluster(program, directory, "recovered", 3, "--replicas=3") as cluster:
         cluster.start_all()
         eventually("the first write", lambda: cluster.etcdctl("put", "a", "1"))
+        ended = grant_lease(cluster)
+        cluster.etcdctl("put", "leased/before", "1", "--lease", ended)
         eventually("the write on n1", lambda: cluster.admin("region", "check")["same"])
         for server in ("n3", "n2", "n1"):
             cluster.kill(server)
@@ -267,6 +348,13 @@ def record_recovered(program: Program, directory: Path) -> dict[str, Any]:
             shutil.rmtree(directory / cluster.name / server)
         cluster.change("recover", "--lost=n2,n3", "--yes")
         eventually("a write after the recovery", lambda: cluster.etcdctl("put", "b", "2"))
+        lease = grant_lease(cluster)
+        cluster.etcdctl("put", "leased/after", "2", "--lease", lease)
+        lease_checks = [etcdctl_check(cluster, ("kvs", "count"), "get", "--prefix", "leased/")]
+        if is_at_least(program, 0, 8):
+            eventually("the lease to end", lambda: "not found" in cluster.attempt("etcdctl", "lease", "keep-alive", "--once", ended).stderr)
+            cluster.run("braid", "backup", "create", destination(program, RECOVERED_BACKUPS))
+            lease_checks += [renewal_check(cluster, ended, has_ended=True), renewal_check(cluster, lease, has_ended=False)]
         # Both halves of the second split are empty, so placement notes that they must not be merged.
         for key in ("p", "q"):
             cluster.change("region", "split", f"--key={key}")
@@ -286,10 +374,11 @@ def record_recovered(program: Program, directory: Path) -> dict[str, Any]:
             admin_check(cluster, {"stores": stores}, "store", "list", "--all"),
             admin_check(cluster, {"regions": regions}, "region", "list"),
             admin_check(cluster, {"settings": [{"name": "history-cursors", "value": "/cursors/"}]}, "scheduler", "settings"),
+            *lease_checks,
         ]
         cluster.stop("n1")
     finally_run = [{"run": ["etcdctl", "alarm", "disarm"], "prints": "NOSPACE"}, {"run": ["etcdctl", "put", "c", "3"], "prints": "OK"}]
-    return {"members": cluster.peer_urls, "checks": checks, "finally": finally_run}
+    return {"members": cluster.peer_urls, "checks": checks, "finally": finally_run}, lease_checks
 
 
 def record_separate(program: Program, directory: Path, name: str, previous: Program | None = None) -> dict[str, Any]:
@@ -307,7 +396,7 @@ def record_separate(program: Program, directory: Path, name: str, previous: Prog
         cluster.start_store("s4")
         eventually("a replica on s4", lambda: any(it["name"] == "s4" and it["replicas"] for it in cluster.admin("store", "list")["stores"]))
         add_users(cluster)
-        lease = f"{cluster.etcdctl('lease', 'grant', str(LEASE_TTL_SECONDS))['ID']:x}"
+        lease = grant_lease(cluster)
         write_keys(cluster, "one", lease)
         if previous:
             for process in list(cluster.processes):
@@ -320,10 +409,10 @@ def record_separate(program: Program, directory: Path, name: str, previous: Prog
             eventually("the moves to end", lambda: not cluster.admin("operator", "list")["operators"])
             cluster.stop("n2")
         eventually("every region to serve", lambda: cluster.etcdctl(*ALL_KEYS))
-        checks = configure(cluster)
+        checks = configure(cluster, is_upgrading=previous is not None)
         write_keys(cluster, "two", lease)
         if program.has("admin quota"):
-            cluster.run("braid", "backup", "create", *cluster.user, f"--next-within={HOLD_TTL}", f"{name}-backups")
+            cluster.run("braid", "backup", "create", *cluster.user, f"--next-within={HOLD_TTL}", destination(program, f"{name}-backups"))
             cluster.run("etcdctl", *cluster.user, "compaction", str(write_keys(cluster, "three", lease)))
             eventually("the hold", lambda: cluster.finding("history_held"))
             checks.append(admin_check(cluster, {"notices": [{"kind": "history_held"}]}, "health"))
@@ -403,11 +492,15 @@ def record_all_state(program: Program, directory: Path) -> dict[str, Any]:
     if program.has("restore", "--follow"):
         clusters["standby"] = record_standby(program, directory, restored)
     # Before 0.5.0, a restore was one call, which could not be resumed.
-    if version_numbers(program.version) >= [0, 5]:
+    if is_at_least(program, 0, 5):
         clusters["restoring"] = record_unfinished_restore(program, directory, restored)
-    if version_numbers(program.version) >= [0, 7]:
+    if is_at_least(program, 0, 7):
         clusters["grown"] = record_grown(program, directory)
-        clusters["recovered"] = record_recovered(program, directory)
+        clusters["recovered"], lease_checks = record_recovered(program, directory)
+    if is_at_least(program, 0, 8):
+        clusters["restored"] = record_restored(program, directory, restored)
+        clusters["empty"] = record_empty(program, directory, lease_checks)
+        clusters["scattered"] = record_scattered(program, directory)
     return clusters
 
 
@@ -420,7 +513,7 @@ def write_fixture(program: Program, archive: str, checks: str, record: Callable[
         directory = Path(temporary).resolve()
         clusters = record(directory)
         release.mkdir(exist_ok=True)
-        write_archive(directory, [*clusters, "backups"], release / archive)
+        write_archive(directory, [*clusters, "backups", RECOVERED_BACKUPS], release / archive)
     (release / checks).write_text(format_checks(clusters))
     print(f"recorded tests/released/{program.version}/{archive}: {', '.join(clusters)}")
     return True
