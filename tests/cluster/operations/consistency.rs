@@ -322,7 +322,7 @@ fn lose_a_row(store: &str, family: &str, end: IteratorMode<'_>) {
     db.flush_wal(true).expect("synced");
 }
 
-/// The steps of "Replicas that lack history" in consistency.md.
+/// The steps of "Replicas that lack history" in the changelog.
 #[test]
 fn two_replicas_that_lack_history_are_rebuilt_from_the_third() {
     let mut cluster = TestCluster::servers(&["--initial-regions", "1"]);
