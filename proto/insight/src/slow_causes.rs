@@ -47,8 +47,9 @@ pub fn heavy_user(
     load: &LoadSources,
     has_limit: impl Fn(&str) -> bool,
 ) -> Option<Suspect> {
-    let slow_stores = stores::find(vitals, now_ms);
-    clients::heavy_user(&unexplained(slow, &slow_stores), load, WINDOW_MS / 1_000, !slow_stores.is_empty(), has_limit)
+    let suspects = stores::find(vitals, now_ms);
+    let has_slow_store = suspects.iter().any(|suspect| stores::is_slow_store(suspect) && !suspect.may_be_cpu);
+    clients::heavy_user(&unexplained(slow, &suspects), load, WINDOW_MS / 1_000, has_slow_store, has_limit)
 }
 
 /// On a slow store, requests wait for each other without being at fault.

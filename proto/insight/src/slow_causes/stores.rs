@@ -32,9 +32,14 @@ pub(super) fn find(stores: &VitalsTable, now_ms: u64) -> Vec<Suspect> {
     suspects
 }
 
-/// Whether the store of `suspect` is reason enough for `request` to be slow. A lack of CPU or memory is not: clients cause it.
+/// Whether the store of `suspect` is reason enough for `request` to be slow.
 pub(super) fn explains(suspect: &Suspect, request: &SlowRequest) -> bool {
-    suspect.store_id == request.store_id && matches!(suspect.kind(), Kind::SlowDisk | Kind::SlowNetwork)
+    suspect.store_id == request.store_id && is_slow_store(suspect)
+}
+
+/// A lack of CPU or memory does not count: clients cause it.
+pub(super) fn is_slow_store(suspect: &Suspect) -> bool {
+    matches!(suspect.kind(), Kind::SlowDisk | Kind::SlowNetwork)
 }
 
 /// A figure to order by, and the evidence.

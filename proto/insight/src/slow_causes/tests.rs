@@ -70,9 +70,11 @@ fn a_user_is_named_if_it_delays_the_others_although_no_request_is_slow() {
         LoadSource { name: name.into(), requests, keys, conflicts, took_us, ..LoadSource::default() }
     };
     let (healthy, slow_disk) = (VitalsTable::default(), stores::tests::with_slow_disk(2));
+    let busy = stores::tests::short_of_cpu(2);
     let delayed = other("bob", 100, 100, 0, 20);
     for (case, lists_at_once, other, stores, is_named) in [
         ("parallel lists", 24, delayed.clone(), &healthy, true),
+        ("the lists take all of a store's CPU", 24, delayed.clone(), &busy, true),
         ("one list at a time in a distant cluster", 1, delayed.clone(), &healthy, false),
         ("the others wait for a slow disk", 24, delayed, &slow_disk, false),
         ("the others are fast", 24, other("bob", 100, 100, 0, 5), &healthy, false),

@@ -31,6 +31,12 @@ pub(in crate::slow_causes) fn with_slow_disk(store_id: u64) -> VitalsTable {
     stores
 }
 
+pub(in crate::slow_causes) fn short_of_cpu(store_id: u64) -> VitalsTable {
+    let mut stores = VitalsTable::default();
+    add_slow(&mut stores, store_id, 1, Kind::ShortOfCpu, 40, true);
+    stores
+}
+
 fn named(stores: &VitalsTable, now_ms: u64) -> Vec<(Kind, u64)> {
     find(stores, now_ms).iter().map(|suspect| (suspect.kind(), suspect.store_id)).collect()
 }
