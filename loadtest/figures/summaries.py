@@ -37,7 +37,7 @@ def performance(setup: Json, finished: dict[str, Json]) -> str:
         for name, (cluster, regions, chosen) in COMPARISONS.items()
         if name in finished
         for row in finished[name]["report"]["rows"]
-        if row["row"] in chosen or times_as_fast(row).startswith("0")
+        if row["row"] in chosen or row["ratio"]["median"] < 1
     ]
     intro = paragraph(
         f"These figures are of {measured_build(setup)}, beside three members of {setup['etcd']}. The data fit in memory, and the client "

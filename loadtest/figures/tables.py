@@ -120,7 +120,10 @@ def scaling(steps: list[Json]) -> str:
     lines = [line(f"{name.capitalize()}s per second, thousands", f"{name}s per second", 1e3) for name in operations]
     for name in operations:
         lines += [line(f"CPU of {role} for a {name}, µs", f"µs of {role}' CPU for a {name}") for role in ["stores", "proxies"]]
-    return table(["Stores + proxies", *(f"{size} + {2 * size // 3}" for size in sizes), "Times"], lines)
+    text = table(["Stores + proxies", *(f"{size} + {2 * size // 3}" for size in sizes), "Times"], lines)
+    if invalid := sum(bool(row["model"]["invalid"]) for row in rounds):
+        text += f"\n\nThe table leaves out {invalid} of {len(rounds)} rounds, which were [invalid](loadtest.md#run-growth)."
+    return text
 
 
 def restarts(steps: list[Json]) -> str:

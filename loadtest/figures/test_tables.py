@@ -98,6 +98,7 @@ class TablesTest(unittest.TestCase):
         scaling = growth((3, 150e3, 400e3), (24, 900e3, 2e6), (24, 9e6, 9e6))
         scaling["report"][2]["model"]["invalid"] = "the machine was saturated"
         self.assertIn("| Puts per second, thousands | 150 | 900 | 6.0 |", tables.scaling([scaling]))
+        self.assertIn("The table leaves out 1 of 3 rounds", tables.scaling([scaling]))
         scaling["report"][0]["model"]["invalid"] = "the machine was saturated"
         self.assertIn("| Puts per second, thousands | | 900 | |", tables.scaling([scaling]))
 
